@@ -44,7 +44,7 @@ use crate::cancellation::Signal;
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
 use crate::flow::disposition::Unsettled;
-use crate::flow::{Flow, Place, Window};
+use crate::flow::{BatchSlot, Flow, Window};
 use crate::handler::Run;
 use crate::health::HealthGauges;
 use crate::idempotent::Idempotent;
@@ -56,9 +56,9 @@ use crate::store::local::TrackedStore;
 use intake::budget::Budget;
 use lifecycle::tasks::Tasks;
 use operator_agent::OperatorAgent;
+use processing::fair_semaphore::FairSemaphore;
 use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
-use processing::turns::Turns;
 use reports::blocked_partitions::BlockedPartitions;
 use reports::deployment::OneTimeChecks;
 use reports::summary::Counters;
@@ -219,8 +219,8 @@ struct Shared {
     budget: Arc<Budget>,
     /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
     slots: Arc<Semaphore>,
-    /// The order in which messages get the slots.
-    turns: Turns,
+    /// The same slots, for which partitions take turns.
+    fair_slots: FairSemaphore,
     slow_lanes: SlowLanes,
     /// The number of lanes, and of keys at the gate, that have messages from the broker.
     broker_lanes: AtomicUsize,
@@ -233,8 +233,8 @@ struct Shared {
     has_order: bool,
     /// `None` unless a broker's messages have durable retries.
     handover: Option<handover::Handovers>,
-    /// The handler's batch size and linger time; `None` if it takes one message at a time.
-    batch: Option<(usize, Duration)>,
+    /// `None` if the handler takes one message at a time.
+    batch: Option<BatchLimits>,
     /// Limits the warning about batches that can't fill.
     small_batch_warning: Once,
     one_time_checks: OneTimeChecks,
@@ -250,9 +250,17 @@ struct Shared {
     fatal: Mutex<Option<Unsettled>>,
 }
 
+/// The limits of the batches for a batch handler or a shared transaction.
+#[derive(Clone, Copy)]
+struct BatchLimits {
+    max_len: usize,
+    /// How long a partial batch waits for more messages.
+    linger: Duration,
+}
+
 impl Shared {
-    /// Returns the batch size and linger time in `mode`. Batches are formed only under `Enforce`.
-    fn batch(&self, mode: Mode) -> Option<(usize, Duration)> {
+    /// Returns the limits of a batch in `mode`. Batches are formed only under `Enforce`.
+    fn batch(&self, mode: Mode) -> Option<BatchLimits> {
         self.batch.filter(|_| mode.is_enforced())
     }
 
@@ -261,9 +269,11 @@ impl Shared {
         self.handler.batch(&Policy::default()).is_some()
     }
 
-    /// Waits for a place in the window, if there is one. This is cancel safe.
-    async fn enter_window(&self) -> Option<Place> {
-        self.batch(self.flow.mode.get()).filter(|_| self.has_batch_handler())?;
+    /// Waits for a slot in the window of a batch handler, if there is one. This is cancel safe.
+    async fn acquire_batch_slot(&self) -> Option<BatchSlot> {
+        if self.batch(self.flow.mode.get()).is_none() || !self.has_batch_handler() {
+            return None;
+        }
         Some(Box::pin(Window::enter(&self.flow, self.handlers)).await)
     }
 
@@ -307,10 +317,10 @@ impl Worker {
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
         let health = HealthCell::default();
         health.include(flow.client.store.health());
-        let batch = handler.batch(&flow.policy);
+        let batch = handler.batch(&flow.policy).map(|(max_len, linger)| BatchLimits { max_len, linger });
         let slots = Arc::new(Semaphore::new(limits.handlers));
         let by_partition = order_rule.orders_by_key();
-        let turns = |permits| Turns::new(permits, Arc::clone(&flow.clock), by_partition);
+        let fair = |permits| FairSemaphore::new(permits, Arc::clone(&flow.clock), by_partition);
         if by_partition {
             flow.tx_share.divide_by_partition();
         }
@@ -323,11 +333,11 @@ impl Worker {
                 .then(BlockedPartitions::default),
             handler,
             budget: Arc::new(Budget::new(limits, health.clone())),
-            turns: turns(Arc::clone(&slots)),
+            fair_slots: fair(Arc::clone(&slots)),
             slots,
             has_order: config.lanes != Lanes::None
                 || !crate::store::system_tables::is_consumer_queue(&flow.queue),
-            slow_lanes: SlowLanes::new(limits.handlers, turns),
+            slow_lanes: SlowLanes::new(limits.handlers, fair),
             broker_lanes: AtomicUsize::new(0),
             has_enough_handlers: Arc::default(),
             handover: handover::Handovers::new(&flow, config.lanes, order_rule),

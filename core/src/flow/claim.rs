@@ -14,7 +14,7 @@ use self::single_write::{ClaimKind, traceable};
 use super::disposition::{Later, Settled};
 use super::execution::batch::BatchRole;
 use super::outcome::retries::plan;
-use super::{Flow, Lease, Message, Order, RunPermit, modes};
+use super::{Flow, IsolationPermit, Lease, Message, Order, modes};
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Stage, Token};
 use crate::error::StoreError;
 use crate::message::delivery::Position;
@@ -80,17 +80,21 @@ impl<'a> Subject<'a> {
     }
 }
 
+/// The leading subjects of a batch, whose handlers start immediately after the claim. Their claim requests also tell
+/// the store that the handler has started, which saves a separate call.
+pub(crate) struct Starting {
+    pub(crate) count: usize,
+    pub(crate) permit: IsolationPermit,
+}
+
 /// Claims `subjects` and returns one result for each. In strict order, it stops after the first subject without a
 /// key.
-///
-/// `permit` holds a run permit and the number of leading subjects whose handlers start immediately. Their claim
-/// requests also tell the store that the handler has started, which saves a separate call.
 pub(crate) async fn many(
     flow: &Flow,
     mode: Mode,
     subjects: &[Subject<'_>],
     order: Order,
-    permit: Option<(RunPermit, usize)>,
+    starting: Option<Starting>,
 ) -> Vec<Claimed> {
     // A redriven message runs only under `Enforce`. It waits if the mode was switched after it was taken from the
     // queue.
@@ -100,7 +104,7 @@ pub(crate) async fn many(
         .iter()
         .any(must_wait)
         .then(|| subjects.iter().filter(|subject| !must_wait(subject)).copied().collect());
-    let claims = request_claims(flow, mode, claimable.as_deref().unwrap_or(subjects), order, permit).await;
+    let claims = request_claims(flow, mode, claimable.as_deref().unwrap_or(subjects), order, starting).await;
     if claimable.is_none() {
         return claims;
     }
@@ -115,7 +119,7 @@ async fn request_claims(
     mode: Mode,
     subjects: &[Subject<'_>],
     order: Order,
-    permit: Option<(RunPermit, usize)>,
+    starting: Option<Starting>,
 ) -> Vec<Claimed> {
     let first_keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
     let subjects = first_keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
@@ -132,7 +136,7 @@ async fn request_claims(
         flow.client.store.throttle().admit(&*flow.clock).await;
     }
     let permit_of = |index: usize| {
-        permit.as_ref().filter(|(_, starting_count)| index < *starting_count).map(|(permit, _)| permit)
+        starting.as_ref().filter(|starting| index < starting.count).map(|starting| &starting.permit)
     };
 
     let sent_at = flow.clock.monotonic();
@@ -233,11 +237,14 @@ fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
 }
 
 /// Claims a single subject.
-pub(crate) async fn one(flow: &Flow, mode: Mode, subject: Subject<'_>, permit: Option<RunPermit>) -> Claimed {
-    many(flow, mode, &[subject], Order::Any, permit.map(|permit| (permit, 1)))
-        .await
-        .pop()
-        .unwrap_or(Err(NoLease::Behind))
+pub(crate) async fn one(
+    flow: &Flow,
+    mode: Mode,
+    subject: Subject<'_>,
+    permit: Option<IsolationPermit>,
+) -> Claimed {
+    let starting = permit.map(|permit| Starting { count: 1, permit });
+    many(flow, mode, &[subject], Order::Any, starting).await.pop().unwrap_or(Err(NoLease::Behind))
 }
 
 fn new_lease(

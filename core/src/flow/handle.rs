@@ -59,6 +59,13 @@ pub(crate) enum Handled {
     HeldBack,
 }
 
+/// The signals that keep a handler from starting, or cancel it.
+#[derive(Clone, Copy)]
+pub(crate) struct Signals<'a> {
+    pub(crate) starter: Starter<'a>,
+    pub(crate) stop: Stop<'a>,
+}
+
 /// Hooks through which a lane coordinates this message with its neighbours. The defaults suit a single message.
 pub(crate) trait Caller: Send {
     /// Polled while the handler runs. Completes when the handler must be cancelled.
@@ -91,7 +98,7 @@ pub(crate) async fn handle(
     handler: &dyn Run,
     message: &Message,
     mut claimed: Claimed,
-    (starter, stop): (Starter<'_>, Stop<'_>),
+    signals: Signals<'_>,
     caller: &mut impl Caller,
 ) -> Handled {
     message.mark_tried();
@@ -116,33 +123,31 @@ pub(crate) async fn handle(
                 end.record(flow);
             }
         };
-        let mut lease =
-            match run_and_commit(flow, handler, message, lease, (starter, stop), caller, conflicts).await {
-                RunEnd::Succeeded(handled) => {
-                    record(AttemptEnd::Succeeded);
-                    return handled;
+        let mut lease = match run_and_commit(flow, handler, message, lease, signals, caller, conflicts).await
+        {
+            RunEnd::Succeeded(handled) => {
+                record(AttemptEnd::Succeeded);
+                return handled;
+            }
+            RunEnd::Conflict(lease) => lease,
+            RunEnd::Failed(mut lease, AttemptError::HeldBack) => {
+                lease.permit = None;
+                lease.release().await;
+                message.wait_for_slot();
+                return Handled::HeldBack;
+            }
+            RunEnd::Failed(mut lease, mut attempt_error) => {
+                drop(conflict_wait);
+                record(AttemptEnd::Failed(&lease, &mut attempt_error));
+                lease.retain_rejection(flow, &attempt_error);
+                // A stopped run skips `before_write`, because there may be little time left to release the claim.
+                let is_stopped = matches!(attempt_error, AttemptError::Stopped(_));
+                if !is_stopped && !caller.before_write(Some(&mut attempt_error)).await {
+                    attempt_error = CANCELLED;
                 }
-                RunEnd::Conflict(lease) => lease,
-                RunEnd::Failed(mut lease, AttemptError::HeldBack) => {
-                    lease.permit = None;
-                    lease.release().await;
-                    message.wait_for_slot();
-                    return Handled::HeldBack;
-                }
-                RunEnd::Failed(mut lease, mut attempt_error) => {
-                    drop(conflict_wait);
-                    record(AttemptEnd::Failed(&lease, &mut attempt_error));
-                    lease.retain_rejection(flow, &attempt_error);
-                    // A stopped run skips `before_write`, because there may be little time left to release the claim.
-                    let is_stopped = matches!(attempt_error, AttemptError::Stopped(_));
-                    if !is_stopped && !caller.before_write(Some(&mut attempt_error)).await {
-                        attempt_error = CANCELLED;
-                    }
-                    return Handled::Decided(
-                        Box::pin(failure::store(flow, lease, message, attempt_error)).await,
-                    );
-                }
-            };
+                return Handled::Decided(Box::pin(failure::store(flow, lease, message, attempt_error)).await);
+            }
+        };
         lease.set_effect_possible(false);
         conflicts += 1;
         // A single conflict is normal, and the handler may run for a long time after it.
@@ -152,7 +157,7 @@ pub(crate) async fn handle(
         tokio::select! {
             biased;
             () = after_conflict(flow, conflicts) => {}
-            () = stop.requested() => {}
+            () = signals.stop.requested() => {}
         }
         claimed = promote::one(flow, lease, Purpose::Run).await;
     };
@@ -173,13 +178,13 @@ async fn run_and_commit(
     handler: &dyn Run,
     message: &Message,
     mut lease: Lease,
-    (starter, stop): (Starter<'_>, Stop<'_>),
+    signals: Signals<'_>,
     caller: &mut impl Caller,
     conflicts: u32,
 ) -> RunEnd {
     let ran = tokio::select! {
         biased;
-        ran = attempt(flow, handler, &mut lease, &message.delivery, stop, starter) => ran,
+        ran = attempt(flow, handler, &mut lease, &message.delivery, signals.stop, signals.starter) => ran,
         () = caller.cancelled() => Err(CANCELLED),
     };
     let mut completion = match ran {

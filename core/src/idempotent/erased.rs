@@ -13,7 +13,7 @@ use crate::flow::claim::single_write::{InboxMode, SingleWrite};
 use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::{Disposition, Later, Settled, Unsettled};
 use crate::flow::write::writer::WaitLimit;
-use crate::flow::{self, Flow, Handled, Message, RunPermit, UnusableMessages};
+use crate::flow::{self, Flow, Handled, IsolationPermit, Message, UnusableMessages};
 use crate::handler::Run;
 use crate::message::delivery::Delivery;
 use crate::outcome::{FailReason, Failed};
@@ -148,11 +148,12 @@ async fn process_event(
     if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
         return Disposition::Unsettled(unsettled);
     }
-    let Some(permit) = cancel.run_until_cancelled(RunPermit::shared()).await else {
+    let Some(permit) = cancel.run_until_cancelled(IsolationPermit::shared()).await else {
         return Disposition::Unsettled(Unsettled::Cancelled);
     };
     let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
-    match flow::handle(flow, handler, &message, claimed, (flow::Starter::Request, stop), &mut ()).await {
+    let signals = flow::Signals { starter: flow::Starter::Request, stop };
+    match flow::handle(flow, handler, &message, claimed, signals, &mut ()).await {
         Handled::Succeeded(completion) => {
             let written = completion.write(flow, WaitLimit::Stopped(stop)).await;
             written.map_or_else(Disposition::Unsettled, Disposition::Settle)

@@ -42,7 +42,8 @@ use crate::store::queue::{
 const MIN_CALL_INTERVAL: Duration = Duration::from_millis(5);
 /// The delay before the next store call after a call has failed.
 const ERROR_BACKOFF: Duration = Duration::from_millis(250);
-/// The read-ahead buffer is congested if an entry stays in it for this time plus that of [`CONGESTED_AFTER_CALLS`] store calls.
+/// The read-ahead buffer is congested if an entry stays in it for this time plus that of [`CONGESTED_AFTER_CALLS`]
+/// store calls.
 /// If the store is the bottleneck, reading further ahead helps nobody.
 const CONGESTED_AFTER: Duration = Duration::from_millis(200);
 const CONGESTED_AFTER_CALLS: u32 = 10;
@@ -54,7 +55,7 @@ struct DeliveryResult {
     result: Result<(), Undelivered>,
 }
 
-/// The entries that a store call read, or `None` if it did not read because the read-ahead buffer was full or no lease was
+/// The entries that a store call read, or `None` if it did not read because the buffer was full or no lease was
 /// usable. An error comes with the verdicts (the results of deliveries) that were not stored.
 type CallResult = Result<Option<TakenBatch>, (StoreError, Vec<(EntryLocation, Verdict)>)>;
 
@@ -414,7 +415,7 @@ impl<'a> Dispatcher<'a> {
                 self.no_call_before = now + ERROR_BACKOFF;
                 Some(now)
             }
-            // The call succeeded, but did not read the queue. A full read-ahead buffer may become congested before a delivery ends.
+            // The call succeeded, but did not read the queue. A full buffer may become congested before a delivery ends.
             Some(None) => (!self.in_flight.is_empty()).then(|| now + CONGESTED_AFTER),
             Some(Some(TakenBatch { entries, more })) => {
                 self.watchdog.record_progress(now);

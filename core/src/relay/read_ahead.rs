@@ -1,6 +1,6 @@
-//! A dispatcher's buffer of queue entries, organized as one [`Chain`] per ordering key.
+//! A dispatcher's read-ahead buffer of queue entries, organized as one [`Chain`] per ordering key.
 //!
-//! Backlogs may fill the read-ahead buffer while it drains quickly, because reading past them costs the store as much as
+//! Backlogs may fill the buffer while it drains quickly, because reading past them costs the store as much as
 //! delivering them. Once it is congested, they are limited to half of the free capacity: the backlog of an address is
 //! [parked](super::parking), and that of an ordering key is [unloaded](super::chain).
 //!
@@ -25,10 +25,10 @@ use crate::store::queue::{EntryLocation, MAX_RUN, Shard, Taken, Verdict};
 
 /// The limit on the total size of the buffered message bodies.
 const MAX_BYTES: usize = 32 << 20;
-/// A congested read-ahead buffer reads this much more, to find small messages behind large ones. Large heads that can't start are
+/// A congested buffer reads this much more, to find small messages behind large ones. Large heads that can't start are
 /// parked or unloaded, so that they don't keep this reserve.
 const RESERVE_BYTES: usize = 16 << 20;
-/// With this many unloaded entries, the read-ahead buffer reads no further ahead, because each store call has to skip them all.
+/// With this many unloaded entries, the dispatcher reads no further ahead, because each store call has to skip them all.
 const MAX_UNLOADED: usize = 1024 * MAX_RUN;
 
 pub(super) struct ReadAhead {
@@ -189,7 +189,7 @@ impl ReadAhead {
     }
 
     /// Prepares the next store call, which reads `shards`. No other call may be in flight, and the verdicts must be
-    /// stored before new entries are read. The read-ahead buffer is congested if it is more than half full and has held an entry
+    /// stored before new entries are read. The buffer is congested if it is more than half full and has held an entry
     /// for `max_wait`, which is `Duration::MAX` while the destination is paused.
     pub(super) fn next_batch(&mut self, shards: &[Shard], max_wait: Duration, now: Duration) -> StoreBatch {
         self.any_stopped = false;

@@ -16,7 +16,8 @@ pub(super) const fn is_small(bytes: usize) -> bool {
     bytes <= 32 << 10
 }
 
-/// Returns the bytes that count against the limit of the slots. The read-ahead buffer limits those of small messages.
+/// Returns the bytes that count against the limit of the slots. The read-ahead buffer limits those of
+/// small messages.
 const fn counted(bytes: usize) -> usize {
     if is_small(bytes) { 0 } else { bytes }
 }

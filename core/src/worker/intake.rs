@@ -45,7 +45,7 @@ pub(super) async fn run_intake(
         let mut gated = Vec::with_capacity(gate.as_ref().map_or(0, |_| arrived.len()));
         let route_to_lane = |item: InFlight| {
             let lane = match item.message.queued() {
-                Some(entry) => entry.run.lane.map(LaneId::of_run),
+                Some(entry) => entry.run.lane.map(LaneId::from_run),
                 None => {
                     let lane = shared.order_rule.lane_id(lanes, &item.message.delivery);
                     missing_keys.observe(item.message.delivery.position().source(), lane.is_some());

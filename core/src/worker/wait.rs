@@ -1,8 +1,8 @@
 //! Handles deliveries that can't be finished yet. They wait with backoff, holding neither a slot nor a claim, and the
 //! cause is reported as a health issue.
 
+pub(super) mod location;
 pub(super) mod offload;
-pub(super) mod place;
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use self::location::{Cause, WaitLocation};
 use self::offload::OFFLOAD_AFTER;
-use self::place::{Cause, Place};
 use super::Shared;
 use super::intake::budget::{BlockCause, Hold};
 use super::intake::in_flight::InFlight;
@@ -107,8 +107,8 @@ pub(super) async fn settle_or_wait(
         }
     };
     // The caller has already tried a handover.
-    let place = place::choose(item.origin(/* may_hand_over */ false), cause, order);
-    if place == Place::Store {
+    let location = location::choose(item.origin(/* may_hand_over */ false), cause, order);
+    if location == WaitLocation::Store {
         wait_state.end(shared, cause, delay);
         Box::pin(wait_in_store(shared, item, why, delay)).await;
         return None;
@@ -120,10 +120,10 @@ pub(super) async fn settle_or_wait(
         flow.client.activity.record_setback(reason);
         is_scheduled = false;
     }
-    if place == Place::Requeue && item.return_later(why, delay).await {
+    if location == WaitLocation::Requeue && item.return_later(why, delay).await {
         return None;
     }
-    let may_offload = item.can_offload() && place::may_offload(cause, order);
+    let may_offload = item.can_offload() && location::may_offload(cause, order);
     wait_state.has_run = false;
     // A wait for a duplicate in this process usually ends long before `pause`.
     if cause != Cause::LocalDuplicate {

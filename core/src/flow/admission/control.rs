@@ -51,7 +51,7 @@ impl ControlSettings {
             clock: Arc::clone(clock),
             state: Mutex::new(State { breaker: breaker.map(Breaker::new), limiter: rate.map(Limiter::new) }),
             turn: tokio::sync::Mutex::default(),
-            suspects_turn: tokio::sync::Mutex::default(),
+            suspect_lane: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             has_waiters: AtomicBool::new(false),
             is_open: AtomicBool::new(false),
@@ -65,8 +65,8 @@ pub(crate) struct Control {
     state: Mutex<State>,
     /// Waiters queue up here, so that they take turns and only the first needs a timer.
     turn: tokio::sync::Mutex<()>,
-    /// See [`Admission::lane_turn`].
-    suspects_turn: tokio::sync::Mutex<()>,
+    /// See [`Admission::queue_lane`].
+    suspect_lane: tokio::sync::Mutex<()>,
     /// Wakes the first waiter when it may be admitted earlier than it had expected.
     changed: Notify,
     has_waiters: AtomicBool,
@@ -156,7 +156,7 @@ impl Control {
     }
 
     /// Waits until one message is admitted.
-    async fn wait_for_turn(&self, pause: &PauseState) -> Grant {
+    async fn wait_for_grant(&self, pause: &PauseState) -> Grant {
         let _turn = self.turn.lock().await;
         self.has_waiters.store(true, Ordering::Relaxed);
         let _waiting = scopeguard::guard((), |()| self.has_waiters.store(false, Ordering::Relaxed));

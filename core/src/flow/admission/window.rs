@@ -149,16 +149,16 @@ impl Window {
     }
 
     /// Waits until a batch of a worker with this `concurrency` may start. This is cancel safe.
-    pub(crate) async fn enter(flow: &Arc<Flow>, concurrency: usize) -> Place {
+    pub(crate) async fn enter(flow: &Arc<Flow>, concurrency: usize) -> BatchSlot {
         let arrival = {
             let mut state = flow.window.lock();
             state.check_queue(flow, flow.clock.monotonic());
             (state.concurrency, state.last_number) = (concurrency, state.last_number + 1);
             state.last_number
         };
-        let mut place = Place { flow: Arc::clone(flow), arrival, start: arrival, has_called: false };
-        place.wait(Duration::ZERO).await;
-        place
+        let mut batch_slot = BatchSlot { flow: Arc::clone(flow), arrival, start: arrival, has_called: false };
+        batch_slot.wait(Duration::ZERO).await;
+        batch_slot
     }
 
     /// Records the success of a call that `began` at this time. `was_snoozed` says that it was refused before.
@@ -218,16 +218,16 @@ pub(in crate::flow) struct Snooze {
     pub(in crate::flow) has_one_key: bool,
 }
 
-/// The place of one batch in the window, from before its claim until its calls have ended.
+/// Counts one batch against the window, from before its claim until its calls have ended.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct BatchSlot {
     flow: Arc<Flow>,
     arrival: u64,
     start: u64,
     has_called: bool,
 }
 
-impl Place {
+impl BatchSlot {
     /// Waits until the window has room, but at least until `earliest`. Younger batches can pass only before that time.
     pub(in crate::flow) async fn wait(&mut self, earliest: Duration) {
         let Flow { window, clock, client, .. } = &*self.flow;
@@ -272,7 +272,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for BatchSlot {
     fn drop(&mut self) {
         let mut state = self.flow.window.lock();
         if let Some((began, true)) = state.running.remove(&self.start) {

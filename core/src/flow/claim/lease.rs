@@ -20,7 +20,7 @@ use crate::clock::Clock;
 use crate::error::StoreErrorKind;
 use crate::flow::admission::control::Admission;
 use crate::flow::execution::batch::BatchRole;
-use crate::flow::execution::isolation::RunPermit;
+use crate::flow::execution::isolation::IsolationPermit;
 use crate::flow::write::background::{self, Finished};
 use crate::flow::{AttemptError, Flow, Leases, Order};
 use crate::handler::{Context, HeldClaim, Journal, Provisional, Steps};
@@ -90,7 +90,7 @@ pub(crate) struct Lease {
     renewal: Option<(Arc<Leases>, usize)>,
     progress: Progress,
     /// The permission to run the handler, if this lease has it.
-    pub(in crate::flow) permit: Option<RunPermit>,
+    pub(in crate::flow) permit: Option<IsolationPermit>,
     /// The slot of the transaction that the previous commit began for this lease. It is boxed, because every message
     /// moves its lease many times.
     pub(in crate::flow) tx_slot: Option<Box<TxSlot>>,
@@ -239,7 +239,7 @@ impl Lease {
     }
 
     /// Hands over the permit with which the claim was requested. That request has already announced the start.
-    pub(in crate::flow) fn grant_permit(&mut self, permit: RunPermit) {
+    pub(in crate::flow) fn grant_permit(&mut self, permit: IsolationPermit) {
         self.permit = Some(permit);
         if self.must_announce() {
             self.progress = Progress::Ready;

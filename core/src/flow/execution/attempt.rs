@@ -15,7 +15,7 @@ use crate::flow::admission::decode;
 use crate::flow::disposition::Unsettled;
 use crate::flow::outcome::deferral;
 use crate::flow::outcome::retries::other_sources;
-use crate::flow::{Flow, Lease, RunPermit, Starter};
+use crate::flow::{Flow, IsolationPermit, Lease, Starter};
 use crate::handler::{AttemptTimer, Context, Effect, Failure, FailureKind, Run};
 use crate::logs::without_span;
 use crate::message::delivery::Delivery;
@@ -140,9 +140,12 @@ pub(in crate::flow) async fn attempt(
 }
 
 /// Waits for a permit, and only then tells the store that the handler is starting.
-async fn acquire_permit(flow: &Flow, lease: &Lease) -> Result<RunPermit, Unsettled> {
-    let permit =
-        if lease.runs_in_isolation() { RunPermit::exclusive().await } else { RunPermit::shared().await };
+async fn acquire_permit(flow: &Flow, lease: &Lease) -> Result<IsolationPermit, Unsettled> {
+    let permit = if lease.runs_in_isolation() {
+        IsolationPermit::exclusive().await
+    } else {
+        IsolationPermit::shared().await
+    };
     if lease.must_announce() {
         let responses = flow
             .client

@@ -37,7 +37,9 @@ use crate::flow::claim::single_write::SingleWrite;
 use crate::flow::claim::single_write::promote::{self, Purpose};
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::reports::ended_tx;
-use crate::flow::{AttemptError, Completion, Flow, Lease, Message, Order, Place, RunPermit, Starter};
+use crate::flow::{
+    AttemptError, BatchSlot, Completion, Flow, IsolationPermit, Lease, Message, Order, Starter,
+};
 use crate::handler::{AttemptTimer, Batch, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards};
 use crate::logs::repeats::log_repeated;
 use crate::message::id::DedupKey;
@@ -158,7 +160,7 @@ fn has_succeeded(lease: &Lease) -> bool {
 
 /// Runs the first of `members` in a batch with as many others as possible. Returns when that member has a result, or
 /// has to run by itself. Once `until` has passed, it also returns instead of retrying a failed batch.
-/// `place` is `None` for a shared transaction, which has no window.
+/// `batch_slot` is `None` for a shared transaction, which has no window.
 ///
 /// Returns `false` if anything has failed, or the member could not join a batch.
 pub(crate) async fn run(
@@ -167,7 +169,7 @@ pub(crate) async fn run(
     mut members: Vec<BatchMember<'_>>,
     order: Order,
     mut until: Option<&mut Duration>,
-    mut place: Option<&mut Place>,
+    mut batch_slot: Option<&mut BatchSlot>,
 ) -> bool {
     // A waiting message must not hold a permit, because an isolated run would wait for that permit and block all
     // other handlers meanwhile. So the batch takes one permit, and the others are dropped.
@@ -197,9 +199,9 @@ pub(crate) async fn run(
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
-        place.iter_mut().filter(|_| repeats == 0).for_each(|place| place.record_call());
+        batch_slot.iter_mut().filter(|_| repeats == 0).for_each(|batch_slot| batch_slot.record_call());
         // A lone message must be able to wait in place too, or the batches that have waited would always pass it.
-        let min_len = if place.is_some() && !is_half && flow.window.is_shrunk() { 1 } else { 2 };
+        let min_len = if batch_slot.is_some() && !is_half && flow.window.is_shrunk() { 1 } else { 2 };
         if batch.len() < min_len || flow.has_stopped_sharing.load(Ordering::Relaxed) {
             if let Some(first) = members.first_mut() {
                 first.set_role(if is_half { BatchRole::Isolated } else { BatchRole::Single });
@@ -219,7 +221,7 @@ pub(crate) async fn run(
         let earlier_repeats = std::mem::take(&mut repeats);
         if let BatchEnd::Refused(ran, cause, snooze) = end {
             let refusal = Refusal { snooze, began, is_half, repeats: earlier_repeats, order, search };
-            let next = Box::pin(refusal.decide(flow, &batch, place.as_deref_mut())).await;
+            let next = Box::pin(refusal.decide(flow, &batch, batch_slot.as_deref_mut())).await;
             until.iter_mut().for_each(|until| **until += flow.clock.monotonic().saturating_sub(now));
             end = match next {
                 Next::Repeat => {
@@ -313,8 +315,8 @@ fn bisect(batch: &mut [&mut BatchMember<'_>], into_singles: bool) {
 }
 
 /// Replaces the provisional claims of `batch` with ordinary ones, and returns the permit with which they start.
-async fn promote_batch(flow: &Flow, batch: &mut [&mut BatchMember<'_>], order: Order) -> RunPermit {
-    let permit = RunPermit::shared().await;
+async fn promote_batch(flow: &Flow, batch: &mut [&mut BatchMember<'_>], order: Order) -> IsolationPermit {
+    let permit = IsolationPermit::shared().await;
     let leases =
         batch.iter_mut().flat_map(|member| std::mem::replace(member.claimed, Err(NoLease::Behind))).collect();
     let promoted = promote::many(flow, leases, Purpose::RunBatch(order)).await;
@@ -412,7 +414,7 @@ async fn run_handler(
     handler: &dyn Run,
     batch: &mut [&mut BatchMember<'_>],
     order: Order,
-    permit: Option<RunPermit>,
+    permit: Option<IsolationPermit>,
     began: &mut Duration,
 ) -> BatchEnd {
     let single_write =
@@ -451,7 +453,7 @@ async fn run_handler(
     let start = async {
         let permit = match permit {
             Some(permit) => permit,
-            None => RunPermit::shared().await,
+            None => IsolationPermit::shared().await,
         };
         let running = flow.client.activity.progressing();
         gate.start(handler, &contexts, None).await.ok().map(|slot| (slot, permit, running))

@@ -22,7 +22,7 @@ use crate::activity::Wait;
 use crate::cancellation::Stop;
 use crate::flow::admission::control::Reservation;
 use crate::flow::disposition::Unsettled;
-use crate::flow::{AttemptError, Flow, Lease, RunPermit};
+use crate::flow::{AttemptError, Flow, IsolationPermit, Lease};
 use crate::handler::{Context, Hold, Run, TxGate};
 use crate::store::tx_capacity::{TxCapacity, TxSlot};
 use crate::unwind::caught;
@@ -157,7 +157,7 @@ impl<'a> Gate<'a> {
                 () = flow.clock.sleep(RECHECK_INTERVAL) => {}
             }
             // An isolated run blocks the whole process while it waits for this message's permit.
-            let blocks_isolation = !lease.runs_in_isolation() && RunPermit::try_shared().is_none();
+            let blocks_isolation = !lease.runs_in_isolation() && IsolationPermit::try_shared().is_none();
             // The commit that was to begin this transaction hangs, and other connections may be free.
             let is_stuck = std::mem::replace(&mut was_successor, slot.is_successor()) && was_successor;
             if blocks_isolation || is_stuck || (!has_started && self.holds_back()) {

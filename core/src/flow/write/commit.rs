@@ -14,7 +14,7 @@ use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Transitio
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::disposition::Unsettled;
 use crate::flow::reports::ended_tx;
-use crate::flow::{Flow, Lease, RunPermit};
+use crate::flow::{Flow, IsolationPermit, Lease};
 use crate::handler::{Commit, HeldClaim, TxGuards};
 use crate::names;
 use crate::store::queue::QueueChanges;
@@ -81,7 +81,7 @@ async fn send(
     // The next handler counts as started, or holds a lock, so it must not have to wait for a permit.
     let next = next
         .filter(|next| has_claim && may_start_ahead(flow, first, next, slot.as_ref()))
-        .and_then(|next| Some((next, RunPermit::try_shared()?)));
+        .and_then(|next| Some((next, IsolationPermit::try_shared()?)));
     let ahead = next.as_ref().map(|(next, _)| &**next);
     let mut begun = None;
     let may_pass_on = has_claim && ahead.is_none() && first.is_provisional();

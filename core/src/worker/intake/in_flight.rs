@@ -17,7 +17,6 @@ use crate::policy::Field;
 use crate::store::queue::MAX_RUN;
 use crate::store::queued_entry::EntryKind;
 use crate::unwind::caught_at;
-use crate::worker::Shared;
 use crate::worker::input::erased::{AnyAck, ErasedIncoming};
 use crate::worker::input::source::{Assignment, ClaimWatch};
 use crate::worker::processing::key_gate::Ticket;
@@ -25,6 +24,7 @@ use crate::worker::reports::summary::FinalResult;
 use crate::worker::stored::handover::HandoverState;
 use crate::worker::wait::WaitState;
 use crate::worker::wait::offload::Offloaded;
+use crate::worker::{BatchLimits, Shared};
 
 /// How long a batch waits for the other entries that were taken from the store with its first.
 const RUN_LINGER: Duration = Duration::from_millis(10);
@@ -124,7 +124,9 @@ impl InFlight {
     pub(in crate::worker) async fn wait_for_batch(&mut self, batch_len: usize, arrived: &Notify) -> bool {
         let flow = &self.shared.flow;
         let closing = self.closing();
-        let Some((max, wait)) = self.shared.batch(flow.mode.get()) else { return false };
+        let Some(BatchLimits { max_len: max, linger: wait }) = self.shared.batch(flow.mode.get()) else {
+            return false;
+        };
         if batch_len >= max {
             return false;
         }
@@ -172,6 +174,10 @@ impl InFlight {
 
     pub(in crate::worker) fn starter(&self) -> flow::Starter<'_> {
         flow::Starter::Worker(self.closing())
+    }
+
+    pub(in crate::worker) fn signals(&self) -> flow::Signals<'_> {
+        flow::Signals { starter: self.starter(), stop: self.stop() }
     }
 
     /// Returns whether this worker has tried the delivery before.

@@ -61,8 +61,7 @@ pub(in crate::worker) enum Resume {
 pub(in crate::worker) struct Ticket {
     events: UnboundedSender<Event>,
     key: usize,
-    /// The message's position in its batch.
-    pub(in crate::worker) place: usize,
+    pub(in crate::worker) index_in_batch: usize,
     pub(in crate::worker) was_slow: bool,
 }
 
@@ -93,7 +92,7 @@ impl KeyGate {
         let (sender, events) = unbounded_channel();
         let keys = Keys::new(Arc::clone(shared), tasks.clone(), sender.clone());
         match shared.batch {
-            Some((max, linger)) => tasks.spawn(run(keys, Batches::new(max, linger), events)),
+            Some(batch) => tasks.spawn(run(keys, Batches::new(batch.max_len, batch.linger), events)),
             None => tasks.spawn(run(keys, Singles::new(Arc::clone(unordered)), events)),
         }
         Self(sender)

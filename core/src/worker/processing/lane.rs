@@ -9,20 +9,23 @@
 //!
 //! A batch does not stop at a duplicate, because that would cost a round trip for each one.
 //!
+//! [`process`] repeats a [`turn`], whose last stage is in [`run`], and waits whenever the head must.
+//!
 //! Invariant: The durable outcomes of a lane are a prefix of it, unless a batch handler continues after a failure.
 //! Tested by `durable_outcomes_are_a_prefix_of_their_lane`.
 
 mod backlog;
 mod batch_size;
+mod caller;
 mod deferred;
 mod failure_streak;
 pub(in crate::worker) mod mixed;
 mod next_move;
+mod run;
 mod turn;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -30,63 +33,63 @@ use self::backlog::Backlog;
 use self::batch_size::BatchSize;
 use self::deferred::Waiting;
 use self::failure_streak::FailureStreak;
-use self::next_move::{Facts, HeadClaim, Move, next_move};
 use self::turn::Interrupted;
 use super::key_gate::{Ticket, prefers_lane};
 use super::ordering::LaneId;
 use super::pipeline::{PendingOutcome, Pipeline};
 use super::task_queues::TaskQueues;
-use crate::claim::Failing;
-use crate::flow::claim::{Claimed, NoLease};
+use crate::flow::Order;
+use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Disposition, Later};
 use crate::flow::execution::batch;
-use crate::flow::{self, AttemptError, Caller, Handled, Lease, Order, Place};
-use crate::message::delivery::Position;
 use crate::mode::Mode;
-use crate::store::queued_entry::EntryKind;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::stored::handover::hand_over;
-use crate::worker::wait::offload::{OFFLOAD_AFTER, offload_delay};
+use crate::worker::wait::offload::OFFLOAD_AFTER;
 use crate::worker::wait::{key_release_token, settle_or_wait};
 
-/// How long a handler may run before the deferred commits ahead of it are confirmed without it.
-const CONFIRM_AFTER: Duration = Duration::from_millis(100);
+/// A key that the [key gate](super::key_gate) has given a lane of its own.
+pub(in crate::worker) struct GatedKey {
+    /// Returns the key to the gate when the lane ends.
+    pub(in crate::worker) ticket: Ticket,
+    /// Why the key's first message must wait before its first turn.
+    pub(in crate::worker) first_wait: Option<Box<Disposition>>,
+}
 
-/// Processes a lane until it is empty. The lane of a `gated` key may begin with a reason to wait, and it ends as soon as
-/// the key can run together with others again.
+/// Processes a lane until it is empty. The lane of a `gated` key ends as soon as the key can run together with others
+/// again.
 pub(in crate::worker) async fn process(
     shared: Arc<Shared>,
     queues: Arc<TaskQueues<LaneId, InFlight>>,
     id: LaneId,
-    gated: Option<(Ticket, Option<Box<Disposition>>)>,
+    gated: Option<GatedKey>,
 ) {
-    let (ticket, mut first_wait) = gated.map_or((None, None), |(ticket, wait)| (Some(ticket), wait));
+    let (ticket, mut first_wait) = match gated {
+        Some(GatedKey { ticket, first_wait }) => (Some(ticket), first_wait),
+        None => (None, None),
+    };
+    let is_gated = ticket.is_some();
     let arrived = queues.arrived(&id);
-    let _counted = (id.is_from_broker() && ticket.is_none()).then(|| {
-        shared.broker_lanes.fetch_add(1, Relaxed);
-        scopeguard::guard(&shared.broker_lanes, |lanes| _ = lanes.fetch_sub(1, Relaxed))
-    });
+    // The gate counts its keys itself.
+    let _counted = if id.is_from_broker() && !is_gated { Some(count_broker_lane(&shared)) } else { None };
     let mut lane = Lane::new(&shared, &queues, &id);
     let mut last_turn_len = 0;
     loop {
-        queues.take(&id, lane.depth.saturating_sub(lane.deliveries.len()), |item| {
-            lane.deliveries.push_back(item)
-        });
-        let batch_len = lane.deliveries.len();
+        lane.fill();
+        let len = lane.deliveries.len();
         let mut wait_reason = first_wait.take().map(|reason| *reason);
         if let Some(head) = lane.deliveries.front_mut() {
-            last_turn_len = batch_len;
+            last_turn_len = len;
             lane.backlog.can_offload = head.can_offload();
-            if wait_reason.is_none()
-                && !lane.pipeline.write_during(head.wait_for_batch(batch_len, &arrived)).await
-            {
-                match lane.advance().await {
+            // If the head has waited for its batch to fill, the next round takes the new deliveries first.
+            let may_take_turn = wait_reason.is_none()
+                && !lane.pipeline.write_during(head.wait_for_batch(len, &arrived)).await;
+            if may_take_turn {
+                match lane.take_turn().await {
                     Err(Interrupted::HeadWaits(reason)) => wait_reason = Some(reason),
-                    Err(Interrupted::Rejoins) => {
-                        return queues.put_back(&id, std::mem::take(&mut lane.deliveries));
-                    }
-                    _ => {}
+                    Err(Interrupted::Rejoins) => return lane.return_to_queue(),
+                    Ok(())
+                    | Err(Interrupted::HeadChanged | Interrupted::Flushed | Interrupted::WriteFailed) => {}
                 }
             }
             if !lane.deferred.is_empty() {
@@ -101,34 +104,35 @@ pub(in crate::worker) async fn process(
         } else if queues.remove_if_empty(&id) {
             return;
         }
-        if ticket.is_some()
-            && lane.deliveries.is_empty()
-            && !lane.streak.has_begun()
-            && !prefers_lane(&shared, queues.len(&id).max(last_turn_len))
-            && lane.pipeline.drain_to(0).await
-        {
-            return;
+
+        if is_gated && lane.is_no_longer_needed(last_turn_len) {
+            let is_stored = lane.pipeline.drain_to(0).await;
+            if is_stored {
+                return;
+            }
         }
         if wait_reason.is_some() || lane.pipeline.has_failed_write() {
             let is_deferred = matches!(wait_reason, Some(Disposition::Later { why: Later::NotYet, .. }));
-            lane.awaits_other_claim = ticket.is_some()
-                && matches!(wait_reason, Some(Disposition::Later { why: Later::InProgress, .. }));
+            let is_claimed_elsewhere =
+                matches!(wait_reason, Some(Disposition::Later { why: Later::InProgress, .. }));
+            lane.awaits_other_claim = is_gated && is_claimed_elsewhere;
             Box::pin(lane.wait(wait_reason)).await;
-            if ticket.is_some() && is_deferred && lane.rejoins_batches() {
-                return queues.put_back(&id, std::mem::take(&mut lane.deliveries));
+            if is_gated && is_deferred && lane.rejoins_batches() {
+                return lane.return_to_queue();
             }
         }
     }
 }
 
-/// Why the head of a lane is not finished.
-enum Blocked {
-    Waiting(Disposition),
-    /// It needs a new admission or a new claim.
-    TurnEnds,
+/// Counts a lane with messages from the broker, until the result is dropped.
+fn count_broker_lane(shared: &Shared) -> impl Send + '_ {
+    shared.broker_lanes.fetch_add(1, Relaxed);
+    scopeguard::guard(&shared.broker_lanes, |lanes| {
+        lanes.fetch_sub(1, Relaxed);
+    })
 }
 
-/// The state of one lane. Its head is the first delivery in `deliveries`.
+/// The state of one lane. Its *head* is the first of its `deliveries`.
 struct Lane<'a> {
     shared: &'a Shared,
     /// The deliveries that were taken from the lane's queue and are not finished, in order.
@@ -165,7 +169,7 @@ impl Drop for Lane<'_> {
 
 impl<'a> Lane<'a> {
     fn new(shared: &'a Shared, queues: &'a TaskQueues<LaneId, InFlight>, id: &'a LaneId) -> Self {
-        let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |(max, _)| max);
+        let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |batch| batch.max_len);
         Self {
             shared,
             deliveries: VecDeque::new(),
@@ -184,177 +188,30 @@ impl<'a> Lane<'a> {
         }
     }
 
-    /// Handles the claimed messages in order, until the batch's time is used up. `any_ran` says whether outcomes were
-    /// in flight during the claim. Returns why the head must wait, if it must.
-    async fn run(&mut self, mut any_ran: bool, mut place: Option<Place>) -> Option<Disposition> {
-        let flow = &self.shared.flow;
-        let in_batches = self.shared.batch(self.mode).is_some();
-        let began = flow.clock.monotonic();
-        let mut handled_count = 0;
-        let mut split_at = self.split_after.map(|limit| began + limit);
-        // A batch handler may always be slow, whereas the handlers in a shared transaction should be quick.
-        let mut may_split = split_at.is_some() && !self.shared.has_batch_handler();
-        while !(may_split && self.check_split(split_at)) {
-            let claimed = self.claims.as_slice().first()?;
-            let head = self.deliveries.front();
-            let facts = Facts {
-                claim: HeadClaim::new(claimed, in_batches),
-                must_release: head.is_some_and(|head| head.is_offloaded() || must_follow(head, claimed)),
-                has_handled_any: handled_count > 0,
-                any_ran,
-                pending: self.pipeline.len(),
-                depth: self.depth,
-                has_failed_write: self.pipeline.has_failed_write(),
-            };
-            match next_move(facts) {
-                Move::End => return None,
-                Move::FlushAndEnd => break,
-                Move::DrainTo(max) => {
-                    self.pipeline.drain_to(max).await;
-                    continue;
-                }
-                Move::JoinOriginal => {
-                    self.join_original()?;
-                    handled_count += 1;
-                    continue;
-                }
-                Move::RunBatch => {
-                    may_split |= !self.run_batch(split_at.as_mut(), place.as_mut()).await;
-                    if may_split && self.check_split(split_at) {
-                        break;
-                    }
-                    any_ran = true;
-                }
-                Move::Run => any_ran = true,
-                Move::Dispose => {}
-            }
-            let blocked = match self.gather_deferred() {
-                0 => self.run_head().await,
-                count => Box::pin(self.defer(count)).await,
-            };
-            match blocked {
-                Some(Blocked::Waiting(wait_reason)) => return Some(wait_reason),
-                Some(Blocked::TurnEnds) => break,
-                None => {}
-            }
-            handled_count += 1;
-            // After slow handlers, store their outcomes before starting anything else.
-            if self.mode.is_enforced()
-                && !in_batches
-                && !self.may_finish_run()
-                && !self
-                    .batch_size
-                    .record_progress(flow.clock.monotonic().saturating_sub(began), handled_count)
-            {
-                break;
-            }
-        }
-        self.pipeline.drain_to(0).await;
-        None
+    /// Returns whether a batch handler or a shared transaction takes the messages of the current turn.
+    fn in_batches(&self) -> bool {
+        self.shared.batch(self.mode).is_some()
     }
 
-    /// Passes the head to the pipeline, behind its original. Returns `None` if the original is not there.
-    fn join_original(&mut self) -> Option<()> {
-        let Err(NoLease::Duplicate(outcome)) = self.claims.as_slice().first()? else { return None };
-        if let Some(duplicate) =
-            self.pipeline.push_duplicate(self.deliveries.pop_front()?, Arc::clone(outcome))
-        {
-            self.deliveries.push_front(duplicate);
-            return None;
-        }
-        self.claims.next().map(drop)
+    /// Takes deliveries from the lane's queue, until the lane has as many as one claim can include.
+    fn fill(&mut self) {
+        let Backlog { queues, id, .. } = self.backlog;
+        let missing = self.depth.saturating_sub(self.deliveries.len());
+        queues.take(id, missing, |item| self.deliveries.push_back(item));
     }
 
-    /// Runs a batch that starts with the head, and leaves each result in its claim. Returns `false` if anything failed.
-    async fn run_batch(&mut self, split_at: Option<&mut Duration>, place: Option<&mut Place>) -> bool {
-        let Shared { flow, handler, .. } = self.shared;
-        let members = self.deliveries.iter_mut().zip(self.claims.as_mut_slice());
-        let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
-        let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
-        let run = Box::pin(batch::run(flow, &**handler, members, Order::Strict, split_at, place));
-        let offloading = self.backlog.offload_after(offload_delay(self.shared), &mut [], InFlight::offload);
-        tokio::select! {
-            biased;
-            is_healthy = run => is_healthy,
-            never = offloading => match never {},
-        }
+    /// Puts the deliveries back in front of the lane's queue, from which the gate takes them.
+    fn return_to_queue(&mut self) {
+        let Backlog { queues, id, .. } = self.backlog;
+        queues.put_back(id, std::mem::take(&mut self.deliveries));
     }
 
-    /// Records and returns whether it is too late to call the handler for the head.
-    fn check_split(&mut self, split_at: Option<Duration>) -> bool {
-        self.must_split = split_at.is_some_and(|at| {
-            self.claims.as_slice().first().is_some_and(batch::awaits_run)
-                && self.shared.flow.clock.monotonic() >= at
-        });
-        self.must_split
-    }
-
-    /// Returns whether this is a run of stored messages that delays nobody. Every new run starts with a full batch, so
-    /// ending that early would cost each run a release and another claim.
-    fn may_finish_run(&self) -> bool {
-        let entry =
-            self.deliveries.front().filter(|head| !head.is_closing()).and_then(|head| head.message.queued());
-        entry.is_some_and(|entry| entry.kind == EntryKind::Stored)
-            && self.shared.has_enough_handlers.load(Relaxed)
-    }
-
-    /// Handles the head with its claim, and then either settles it or passes its outcome to the pipeline.
-    async fn run_head(&mut self) -> Option<Blocked> {
-        let Self { shared, deliveries, backlog, claims, pipeline, streak, mode, .. } = self;
-        let mut claimed = claims.next()?;
-        let (head, behind) = deliveries.make_contiguous().split_first_mut()?;
-        // A batch handler may have run the messages behind the head already.
-        let behind = if shared.batch(*mode).is_some() { &mut [] } else { behind };
-        head.record_claim(&claimed);
-        let message = &head.message;
-        let signals = (head.starter(), head.stop());
-        let delays_others = &AtomicBool::new(false);
-        let mut caller = LaneCaller {
-            delays_others,
-            shared,
-            later_claims: claims.as_mut_slice(),
-            pipeline,
-            streak,
-            mode: *mode,
-            position: message.delivery.position(),
-        };
-        let handled = match batch::take_completion(&mut claimed) {
-            Some(completion) => Handled::Succeeded(completion),
-            None => tokio::select! {
-                biased;
-                handled = flow::handle(&shared.flow, &*shared.handler, message, claimed, signals, &mut caller) => handled,
-                never = backlog.during_attempt(shared, message, behind, delays_others) => match never {},
-            },
-        };
-        match handled {
-            Handled::Succeeded(mut completion) => {
-                *streak = FailureStreak::default();
-                let mut item = deliveries.pop_front();
-                if let Some(settled) = completion.finish_early() {
-                    item.take()?.settle(&settled);
-                }
-                pipeline.push(PendingOutcome::new(completion, item));
-            }
-            Handled::Decided(Disposition::Settle(settled)) if !shared.needs_placeholder(&settled) => {
-                streak.record_settled(&settled);
-                deliveries.pop_front()?.settle(&settled);
-            }
-            // The later claims are kept, so that a run of failures does not claim each message many times.
-            Handled::Decided(wait_reason @ Disposition::Later { .. })
-                if shared.handovers_for(head).is_some() =>
-            {
-                if !pipeline.drain_to(0).await {
-                    return Some(Blocked::Waiting(wait_reason));
-                }
-                match Box::pin(hand_over(shared, head, wait_reason, Order::Strict)).await {
-                    Ok(result) => deliveries.pop_front()?.settle_stored(result),
-                    Err(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
-                }
-            }
-            Handled::Decided(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
-            Handled::HeldBack => return Some(Blocked::TurnEnds),
-        }
-        None
+    /// Returns whether a gated key is healthy, and has so few messages that it is faster together with other keys.
+    fn is_no_longer_needed(&self, last_turn_len: usize) -> bool {
+        let Backlog { queues, id, .. } = self.backlog;
+        self.deliveries.is_empty()
+            && !self.streak.has_begun()
+            && !prefers_lane(self.shared, queues.len(id).max(last_turn_len))
     }
 
     /// Finishes the pipeline, and puts back the deliveries whose outcomes were not stored, so that they are processed
@@ -371,20 +228,10 @@ impl<'a> Lane<'a> {
 
     /// Waits until the head can be retried, which blocks the lane.
     async fn wait(&mut self, wait_reason: Option<Disposition>) {
-        let Some(wait_reason) = self.put_back_unstored().await.or(wait_reason) else { return };
+        let write_failure = self.put_back_unstored().await;
+        let Some(wait_reason) = write_failure.or(wait_reason) else { return };
         let Some(head) = self.deliveries.pop_front() else { return };
-        let delay = match wait_reason {
-            Disposition::Later { why: Later::NotYet | Later::Failed, retry_after }
-                if retry_after >= OFFLOAD_AFTER =>
-            {
-                Duration::ZERO
-            }
-            // Many short waits block the lane as much as a long one.
-            _ if head.is_retry() => {
-                (head.received_at + OFFLOAD_AFTER).saturating_sub(self.shared.flow.clock.monotonic())
-            }
-            _ => OFFLOAD_AFTER,
-        };
+        let delay = self.delay_before_offload(&head, &wait_reason);
         let key_released = key_release_token(self.shared, &head.message);
         let offloading =
             self.backlog.offload_after(delay, self.deliveries.make_contiguous(), InFlight::offload);
@@ -397,59 +244,20 @@ impl<'a> Lane<'a> {
             self.deliveries.push_front(head);
         }
     }
-}
 
-/// Returns whether `item` must give up its claim, because its key is held.
-fn must_follow(item: &InFlight, claimed: &Claimed) -> bool {
-    item.is_follower() && batch::awaits_run(claimed)
-}
-
-/// Connects the flow of the head, which is at `position`, to the rest of its lane.
-struct LaneCaller<'a, 'b> {
-    shared: &'a Shared,
-    pipeline: &'a mut Pipeline<'b>,
-    streak: &'a mut FailureStreak,
-    mode: Mode,
-    position: &'a Position,
-    /// Whether the attempt has delayed other keys of its partition.
-    delays_others: &'a AtomicBool,
-    later_claims: &'a mut [Claimed],
-}
-
-impl Caller for LaneCaller<'_, '_> {
-    async fn cancelled(&mut self) {
-        if self.shared.flow.defers_commits() && self.pipeline.is_accumulating() {
-            self.shared.flow.clock.sleep(CONFIRM_AFTER).await;
+    /// Returns how long the deliveries behind a waiting `head` stay in memory.
+    fn delay_before_offload(&self, head: &InFlight, wait_reason: &Disposition) -> Duration {
+        match *wait_reason {
+            Disposition::Later { why: Later::NotYet | Later::Failed, retry_after }
+                if retry_after >= OFFLOAD_AFTER =>
+            {
+                Duration::ZERO
+            }
+            // Many short waits block the lane as much as a long one.
+            _ if head.is_retry() => {
+                (head.received_at + OFFLOAD_AFTER).saturating_sub(self.shared.flow.clock.monotonic())
+            }
+            _ => OFFLOAD_AFTER,
         }
-        self.pipeline.write_until_failure().await;
-    }
-
-    fn confirms_later(&mut self) -> bool {
-        !self.pipeline.has_failed_write() && (self.pipeline.len() > 0 || self.next_lease().is_some())
-    }
-
-    fn next_lease(&mut self) -> Option<&mut Lease> {
-        let is_duplicate = |claimed: &Claimed| {
-            matches!(claimed, Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_)))
-        };
-        self.later_claims.iter_mut().find(|claimed| !is_duplicate(claimed))?.as_mut().ok()
-    }
-
-    async fn before_write(&mut self, failure: Option<&mut AttemptError>) -> bool {
-        if !self.mode.is_enforced() {
-            return true;
-        }
-        if matches!(failure, Some(AttemptError::Failed { .. } | AttemptError::Unavailable { .. }))
-            && self.delays_others.load(Relaxed)
-        {
-            self.shared.blocked_partitions.iter().for_each(|blocked| blocked.record_failure(self.shared));
-        }
-        if let Some(AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, .. }) = failure
-        {
-            self.streak.record_failure(self.shared, self.position);
-            *delay =
-                requested_delay.unwrap_or_else(|| self.streak.cap_backoff(*delay, &self.shared.flow.policy));
-        }
-        self.pipeline.drain_to(0).await
     }
 }

@@ -30,27 +30,34 @@ pub enum Lanes {
     None,
 }
 
-/// Identifies a lane by its topic or queue, its partition, and, for [`Lanes::Key`], its record key.
+/// Identifies a lane.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct LaneId(Arc<str>, Option<i32>, Option<Bytes>);
+pub(crate) struct LaneId {
+    /// The topic or queue. It is empty for entries from the store's queue, because no broker has a source without a name.
+    source: Arc<str>,
+    partition: Option<i32>,
+    /// The record key under [`Lanes::Key`], or the number of a run of stored entries.
+    key: Option<Bytes>,
+}
 
 impl LaneId {
     pub(in crate::worker) fn is_from_broker(&self) -> bool {
-        !self.0.is_empty()
+        !self.source.is_empty()
     }
 
     pub(in crate::worker) fn is_record_key(&self) -> bool {
-        self.is_from_broker() && self.2.is_some()
+        self.is_from_broker() && self.key.is_some()
     }
 
     /// Returns the lane of this key's whole partition or queue.
     pub(in crate::worker) fn partition(&self) -> Self {
-        Self(Arc::clone(&self.0), self.1, None)
+        Self { source: Arc::clone(&self.source), partition: self.partition, key: None }
     }
 
-    /// Returns the lane of a run of entries from the store's queue. No broker has a source without a name.
-    pub(in crate::worker) fn of_run(number: u64) -> Self {
-        Self(Arc::default(), None, Some(Bytes::copy_from_slice(&number.to_be_bytes())))
+    /// Returns the lane of a run of entries from the store's queue.
+    pub(in crate::worker) fn from_run(number: u64) -> Self {
+        let key = Bytes::copy_from_slice(&number.to_be_bytes());
+        Self { source: Arc::default(), partition: None, key: Some(key) }
     }
 }
 
@@ -84,30 +91,46 @@ impl OrderRule {
 
     /// Returns the key by which `delivery` is ordered, and which it holds while it waits.
     pub(in crate::worker) fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a Bytes> {
-        let position = delivery.position();
-        delivery.ordering_key().filter(|key| match self {
-            Self::LoopByDefault => position.partition().is_some(),
-            Self::LoopByKey if position.partition().is_some() => !key.is_empty(),
-            Self::LoopByKey => !key.is_empty() && !key.eq_ignore_ascii_case(position.source().as_bytes()),
+        delivery.ordering_key().filter(|key| self.orders_by(key, delivery.position()))
+    }
+
+    /// Returns whether `key` orders the delivery at `position`.
+    fn orders_by(&self, key: &Bytes, position: &Position) -> bool {
+        let is_from_log = position.partition().is_some();
+        let is_other_than = |name: &str| !key.is_empty() && !key.eq_ignore_ascii_case(name.as_bytes());
+        match self {
             Self::Lanes | Self::PartitionByDefault => true,
             Self::KeyOrPartition | Self::KeyOrUnordered { ignored_key: None } => !key.is_empty(),
-            Self::KeyOrUnordered { ignored_key: Some(ignored) } => {
-                !key.is_empty() && !key.eq_ignore_ascii_case(ignored.as_bytes())
-            }
-        })
+            Self::KeyOrUnordered { ignored_key: Some(ignored) } => is_other_than(ignored),
+            Self::LoopByDefault => is_from_log,
+            Self::LoopByKey if is_from_log => !key.is_empty(),
+            Self::LoopByKey => is_other_than(position.source()),
+        }
+    }
+
+    /// Returns whether a delivery without a key stays in the order of its partition, instead of being unordered.
+    fn falls_back_to_partition(&self, position: &Position) -> bool {
+        match self {
+            Self::KeyOrPartition => true,
+            Self::LoopByKey => position.partition().is_some(),
+            _ => false,
+        }
     }
 
     /// Returns the lane of `delivery`, or `None` if it is unordered.
     pub(in crate::worker) fn lane_id(&self, lanes: Lanes, delivery: &Delivery) -> Option<LaneId> {
-        let position: &Position = delivery.position();
+        let position = delivery.position();
         let key = match lanes {
             Lanes::Partition => None,
-            Lanes::Key if *self == Self::KeyOrPartition => self.key(delivery),
-            Lanes::Key if *self == Self::LoopByKey && position.partition().is_some() => self.key(delivery),
+            Lanes::Key if self.falls_back_to_partition(position) => self.key(delivery),
             Lanes::Key => Some(self.key(delivery)?),
             Lanes::None => return None,
         };
-        Some(LaneId(Arc::clone(position.source()), position.partition(), key.cloned()))
+        Some(LaneId {
+            source: Arc::clone(position.source()),
+            partition: position.partition(),
+            key: key.cloned(),
+        })
     }
 }
 

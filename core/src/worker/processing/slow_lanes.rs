@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 
+use super::fair_semaphore::FairSemaphore;
 use super::ordering::LaneId;
-use super::turns::Turns;
 use crate::worker::quota::{Amount, Scheduler};
 
 /// A lane is slow if the handlers of its last turn took this long on average.
@@ -23,17 +23,20 @@ const MAX_REMEMBERED: usize = 16_384;
 
 pub(in crate::worker) struct SlowLanes {
     /// A slow lane takes one of these permits before it waits for a slot. `None` if there is no reserve.
-    pub(in crate::worker) permits: Option<Turns>,
+    pub(in crate::worker) permits: Option<FairSemaphore>,
     /// The hashes of the slow lanes. A lane's own state ends whenever the lane is empty.
     known: RwLock<HashSet<u64>>,
     hasher: RandomState,
 }
 
 impl SlowLanes {
-    pub(in crate::worker) fn new(handlers: usize, turns: impl FnOnce(Arc<Semaphore>) -> Turns) -> Self {
+    pub(in crate::worker) fn new(
+        handlers: usize,
+        fair: impl FnOnce(Arc<Semaphore>) -> FairSemaphore,
+    ) -> Self {
         let reserve = Scheduler::new(Amount { messages: handlers, bytes: 0 }).reserve().messages;
         let permits = (handlers >= MIN_HANDLERS_FOR_RESERVE)
-            .then(|| turns(Arc::new(Semaphore::new(handlers - reserve))));
+            .then(|| fair(Arc::new(Semaphore::new(handlers - reserve))));
         Self { permits, known: RwLock::default(), hasher: RandomState::new() }
     }
 

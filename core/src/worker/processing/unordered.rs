@@ -2,29 +2,29 @@
 //! and another stores all finished outcomes.
 //!
 //! Handlers share tasks, but are not polled in one loop, which would serialize those that compute or block.
+//!
+//! [`dispatch`] waits for capacity. It then starts a [`batch`] for a batch handler or a shared transaction, and a
+//! [`claim_group`] for any other handler.
 
 mod batch;
+mod claim_group;
+mod dispatch;
 
-use std::collections::VecDeque;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::OwnedSemaphorePermit;
 
-use self::batch::{Batch, Slot};
+use self::claim_group::{ClaimGroup, HandlerSlot};
+use super::fair_semaphore::PartitionShare;
 use super::key_gate::Resume;
-use super::ordering::{LaneId, Lanes};
 use super::pipeline::{PendingOutcome, Pipeline};
 use super::slow_lanes::SLOW_HANDLER;
 use super::task_queues::TaskQueues;
-use super::turns::{Granted, Turn};
-use crate::clock::timeout;
 use crate::flow::admission::control::Admission;
-use crate::flow::claim::{self, Claimed, NoLease, Subject};
+use crate::flow::claim::{self, Claimed, NoLease, Starting, Subject};
 use crate::flow::disposition::Disposition;
-use crate::flow::{self, Completion, Handled, Lease, Order, Place, RunPermit};
+use crate::flow::{self, Completion, Handled, IsolationPermit, Order};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::lifecycle::tasks::Spawner;
@@ -34,9 +34,6 @@ use crate::worker::wait::{key_release_token, settle_or_wait};
 /// The maximum numbers of claims and of outcomes in one call to the store.
 pub(in crate::worker) const MAX_CLAIM_BATCH: usize = 256;
 const MAX_WRITE_BATCH: usize = 1024;
-/// How often deliveries that wait for a slot are checked, and dropped if their assignment is closing. The revocation
-/// of a partition waits until its deliveries are gone.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the dispatcher, once it has a slot, waits for more. This applies to stores on which each claim call is
 /// expensive.
 pub(in crate::worker) const SLOT_LINGER: Duration = Duration::from_millis(4);
@@ -52,7 +49,7 @@ pub(in crate::worker) struct Unordered {
     /// Set if lanes wait for the same slots. Each message then gets its own queue, because a shared queue would get
     /// only one lane's share of the slots.
     competes_with_lanes: bool,
-    /// The outcomes that wait for the writer.
+    /// The outcomes that wait for the writer, in a single queue.
     outcomes: TaskQueues<(), PendingOutcome>,
 }
 
@@ -84,7 +81,9 @@ impl Unordered {
     pub(in crate::worker) fn receive(self: &Arc<Self>, mut items: Vec<InFlight>) {
         let identifier = &self.shared.flow.identifier;
         let is_slow_to_identify = |item: &mut InFlight| !identifier.is_cheap(&item.message.delivery);
-        items.extract_if(.., is_slow_to_identify).for_each(|item| self.prepare(item, None));
+        for item in items.extract_if(.., is_slow_to_identify) {
+            self.prepare(item, None);
+        }
         self.enqueue(items);
     }
 
@@ -123,121 +122,19 @@ impl Unordered {
     }
 
     fn enqueue(self: &Arc<Self>, items: impl IntoIterator<Item = InFlight>) {
-        let queued = |item: InFlight| (if self.competes_with_lanes { item.budget_index } else { 0 }, item);
-        for queue in self.ready.push(items.into_iter().map(queued)) {
+        let queue_of = |item: &InFlight| if self.competes_with_lanes { item.budget_index } else { 0 };
+        let new_queues = self.ready.push(items.into_iter().map(|item| (queue_of(&item), item)));
+        for queue in new_queues {
             self.tasks.spawn(Arc::clone(self).dispatch(queue));
         }
     }
 
-    /// The dispatcher task of one queue: forms batches of ready deliveries as slots become free.
-    async fn dispatch(self: Arc<Self>, queue: usize) {
-        let mut ready = VecDeque::new();
-        let mut sweep_at = self.shared.flow.clock.monotonic() + SWEEP_INTERVAL;
-        loop {
-            self.wait_for_full_batch(queue, &mut ready).await;
-            let Some(((turn, mut slots), place, mut admission, permit)) =
-                self.acquire_slot(queue, &mut ready, &mut sweep_at).await
-            else {
-                if self.ready.remove_if_empty(&queue) { return } else { continue }
-            };
-            // After a run of poison messages, the newest untried message is the most likely to succeed.
-            if admission.is_probe()
-                && let Some(untried) = ready.iter().rposition(|item| !item.is_retry())
-            {
-                ready.swap(0, untried);
-            }
-            if let Some((max, _)) = self.shared.batch(self.shared.flow.mode.get()) {
-                let items = ready.drain(..admission.extend_to(max.min(ready.len()), true)).collect();
-                self.tasks.spawn(Arc::clone(&self).run_as_batch(
-                    items,
-                    (turn, slots),
-                    place,
-                    admission,
-                    permit,
-                ));
-                continue;
-            }
-            if self.shared.handler.commits_on_server() {
-                self.wait_for_slots(ready.len()).await;
-            }
-            let more =
-                ready.len().min(MAX_CLAIM_BATCH).saturating_sub(1).min(self.shared.slots.available_permits());
-            if let Ok(more) =
-                Arc::clone(&self.shared.slots).try_acquire_many_owned(u32::try_from(more).unwrap_or_default())
-            {
-                slots.merge(more);
-            }
-            let count = admission.extend_to(slots.num_permits().min(ready.len()), false);
-            let items = ready.drain(..count).collect();
-            // Run the last batch in this task. Spawning would add latency for a message that arrives by itself.
-            if ready.is_empty() && self.ready.remove_if_empty(&queue) {
-                return self.run_concurrently(items, slots, vec![turn], admission, permit).await;
-            }
-            self.tasks.spawn(Arc::clone(&self).run_concurrently(items, slots, vec![turn], admission, permit));
-        }
-    }
-
-    /// Waits until a batch handler's batch is full or its linger time has passed.
-    async fn wait_for_full_batch(&self, queue: usize, ready: &mut VecDeque<InFlight>) {
-        while self.shared.batch.is_some() {
-            self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
-            let (batch_len, Some(first)) = (ready.len(), ready.front_mut()) else { return };
-            if !first.wait_for_batch(batch_len, &self.ready.arrived(&queue)).await {
-                return;
-            }
-        }
-    }
-
-    /// Waits briefly for more slots. Under load they are freed one at a time, and each would cost the server a commit
-    /// for its claim.
-    async fn wait_for_slots(&self, ready: usize) {
-        let more = u32::try_from(ready.saturating_sub(1).min(self.shared.handlers / 2)).unwrap_or_default();
-        drop(timeout(&*self.shared.flow.clock, SLOT_LINGER, self.shared.slots.acquire_many(more)).await);
-    }
-
-    /// Waits for a slot and an admission, and meanwhile drops deliveries whose assignment is closing. Returns `None` if
-    /// no delivery is ready.
-    async fn acquire_slot(
-        &self,
-        queue: usize,
-        ready: &mut VecDeque<InFlight>,
-        sweep_at: &mut Duration,
-    ) -> Option<(Granted, Option<Place>, Admission, RunPermit)> {
-        let Shared { flow, turns, order_rule, .. } = &*self.shared;
-        self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
-        let head = Some(&ready.front()?.message).filter(|_| order_rule.orders_by_key());
-        let lane = head.and_then(|head| match head.queued() {
-            Some(_) => Some(LaneId::of_run(0)),
-            None => order_rule.lane_id(Lanes::Partition, &head.delivery),
-        });
-        let mut slot = pin!(async {
-            let slot = turns.acquire(lane.and_then(|lane| turns.queue(&lane))).await?;
-            let place = self.shared.enter_window().await;
-            let (admission, permit) = Admission::acquire(flow).await;
-            Some((slot, place, admission, permit))
-        });
-        loop {
-            let now = flow.clock.monotonic();
-            if *sweep_at <= now {
-                ready.retain(|item| !item.is_closing());
-                *sweep_at = now + SWEEP_INTERVAL;
-            }
-            let closing = ready.front()?.closing();
-            tokio::select! {
-                biased;
-                slot = &mut slot => return slot,
-                () = closing.requested() => *sweep_at = now,
-                () = async { flow.clock.sleep(SWEEP_INTERVAL).await } => {}
-            }
-            self.ready.take(&queue, usize::MAX, |item| ready.push_back(item));
-        }
-    }
-
+    /// Claims `items` in one call, without those whose assignment is closing. All of their handlers start immediately.
     async fn claim(
         &self,
         items: &mut Vec<InFlight>,
         admission: &mut Admission,
-        permit: RunPermit,
+        permit: IsolationPermit,
     ) -> Vec<Claimed> {
         let flow = &self.shared.flow;
         items.retain(|item| !item.is_closing());
@@ -245,118 +142,40 @@ impl Unordered {
             item.message.try_identify(flow);
         }
         let subjects: Vec<_> = items.iter().map(|item| Subject::Message(&item.message)).collect();
-        let mut claims =
-            claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some((permit, subjects.len()))).await;
+        let starting = Starting { count: subjects.len(), permit };
+        let mut claims = claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some(starting)).await;
         release_stored(&self.shared, items, &mut claims).await;
         admission.assign(&mut claims);
-        items.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
+        for (item, claimed) in items.iter_mut().zip(&claims) {
+            item.offer_claim(claimed);
+        }
         claims
     }
 
-    /// Passes `items` to a batch handler or a shared transaction.
-    async fn run_as_batch(
-        self: Arc<Self>,
-        mut items: Vec<InFlight>,
-        _slot: Granted,
-        mut place: Option<Place>,
-        mut admission: Admission,
-        permit: RunPermit,
-    ) {
-        let Shared { flow, handler, .. } = &*self.shared;
-        let claims = self.claim(&mut items, &mut admission, permit).await;
-        let mut remaining: Vec<_> = items.into_iter().zip(claims).collect();
-        loop {
-            // Before any await, so that no finished result is lost if this task is dropped.
-            for (item, mut claimed) in std::mem::take(&mut remaining) {
-                match flow::execution::batch::take_completion(&mut claimed) {
-                    Some(completion) => _ = self.route_result(item, Handled::Succeeded(completion)),
-                    None => remaining.push((item, claimed)),
-                }
-            }
-            // Messages that need no handler are finished first, so that they don't wait for one.
-            for (mut item, claimed) in std::mem::take(&mut remaining) {
-                if let Err(
-                    NoLease::Behind | NoLease::Wait(..) | NoLease::Completed(_) | NoLease::SettledByBatch(_),
-                ) = claimed
-                {
-                    let handled = self.handle(&mut item, claimed, None).await;
-                    self.route_result(item, handled);
-                } else {
-                    remaining.push((item, claimed));
-                }
-            }
-            let open =
-                remaining.iter_mut().filter(|(_, claimed)| flow::execution::batch::can_join_batch(claimed));
-            let members: Vec<_> = open.map(|(item, claimed)| item.batch_member(claimed)).collect();
-            if members.is_empty() {
-                break;
-            }
-            flow::execution::batch::run(flow, &**handler, members, Order::Any, None, place.as_mut()).await;
-        }
-        // Messages that begin their waits in the store together are due together, and so share a batch again.
-        let is_deferred = |(item, claimed): &mut (InFlight, Claimed)| {
-            flow::execution::batch::is_deferred(claimed)
-                && (item.message.is_queued() || item.may_move_into_store())
-        };
-        self.finish_together(remaining.extract_if(.., is_deferred).collect()).await;
-        let mut held_back = Vec::new();
-        let mut leases = Vec::new();
-        let mut closing = Vec::new();
-        for (mut item, claimed) in remaining {
-            if flow::execution::batch::is_held_back(&claimed) {
-                held_back.push(item);
-                leases.extend(claimed);
-            } else if item.is_closing() {
-                closing.push((item, claimed));
-            } else {
-                // A revoked partition must not wait for the handlers behind its messages.
-                self.finish_together(std::mem::take(&mut closing)).await;
-                let handled = self.handle(&mut item, claimed, None).await;
-                self.route_result(item, handled);
-            }
-        }
-        // One by one, the releases of a large batch would delay a shutdown.
-        self.finish_together(closing).await;
-        if !held_back.is_empty() {
-            Lease::release_all(leases).await;
-            held_back.iter().for_each(|item| item.message.wait_for_slot());
-            self.enqueue(held_back);
-        }
-    }
-
-    /// Ends the claims of messages that make no further call of the handler, so that they share the store's writes.
-    async fn finish_together(self: &Arc<Self>, mut items: Vec<(InFlight, Claimed)>) {
-        while !items.is_empty() {
-            let next = items.drain(..items.len().min(MAX_CLAIM_BATCH));
-            let calls = next.map(|(mut item, claimed)| async {
-                let handled = self.handle(&mut item, claimed, None).await;
-                (item, handled)
-            });
-            for (item, handled) in join_all(calls).await {
-                self.route_result(item, handled);
-            }
-        }
-    }
-
+    /// Claims `items` together, and runs the handler of each on one of `slots`.
     pub(in crate::worker) async fn run_concurrently(
         self: Arc<Self>,
         mut items: Vec<InFlight>,
         slots: OwnedSemaphorePermit,
-        turns: Vec<Turn>,
+        shares: Vec<PartitionShare>,
         mut admission: Admission,
-        permit: RunPermit,
+        permit: IsolationPermit,
     ) {
         let claims = self.claim(&mut items, &mut admission, permit).await;
-        self.run(Arc::new(Batch::new(items, claims, slots, turns))).await;
+        let group = ClaimGroup::new(items, claims, slots, shares);
+        self.run(Arc::new(group)).await;
     }
 
-    /// Runs messages of `batch` until all have been started.
-    async fn run(self: Arc<Self>, batch: Arc<Batch>) {
-        (0..batch.register_task()).for_each(|_| self.spawn_helper(Arc::clone(&batch)));
+    /// Runs messages of `group` until all have been started.
+    async fn run(self: Arc<Self>, group: Arc<ClaimGroup>) {
+        let helper_count = group.register_task();
+        for _ in 0..helper_count {
+            self.spawn_helper(Arc::clone(&group));
+        }
         let clock = &self.shared.flow.clock;
         let mut slice_start = clock.monotonic();
         let mut woke_another = false;
-        while let Some((mut item, claimed, slot)) = batch.next() {
+        while let Some((mut item, claimed, slot)) = group.next() {
             woke_another |= slot.freed_others;
             if claimed.is_ok() && std::mem::take(&mut woke_another) {
                 // Tokio's LIFO slot pins the most recently woken task to this thread, even while a handler blocks it.
@@ -367,29 +186,37 @@ impl Unordered {
             let handled = self.handle(&mut item, claimed, Some(slot)).await;
             // A slice is so short that it counts as the time of its last handler.
             let took = clock.monotonic().saturating_sub(slice_start);
-            item.ticket.iter_mut().for_each(|ticket| ticket.was_slow = took >= SLOW_HANDLER);
+            if let Some(ticket) = &mut item.ticket {
+                ticket.was_slow = took >= SLOW_HANDLER;
+            }
             match handled {
                 // This task has nothing else to do, so it can become the writer.
-                Handled::Succeeded(completion) if batch.is_empty() => {
-                    if self.queue_for_writer(item, completion) {
+                Handled::Succeeded(completion) if group.is_empty() => {
+                    let needs_writer = self.queue_for_writer(item, completion);
+                    if needs_writer {
                         self.run_writer().await;
                     }
                     return;
                 }
                 handled => woke_another |= self.route_result(item, handled),
             }
-            if took > TIME_SLICE && !batch.is_empty() {
+            if took > TIME_SLICE && !group.is_empty() {
                 tokio::task::yield_now().await;
                 slice_start = clock.monotonic();
             }
         }
     }
 
-    fn spawn_helper(self: &Arc<Self>, batch: Arc<Batch>) {
-        self.tasks.spawn(Arc::clone(self).run(batch));
+    fn spawn_helper(self: &Arc<Self>, group: Arc<ClaimGroup>) {
+        self.tasks.spawn(Arc::clone(self).run(group));
     }
 
-    async fn handle(&self, item: &mut InFlight, mut claimed: Claimed, mut slot: Option<Slot<'_>>) -> Handled {
+    async fn handle(
+        &self,
+        item: &mut InFlight,
+        mut claimed: Claimed,
+        mut slot: Option<HandlerSlot<'_>>,
+    ) -> Handled {
         let Shared { flow, handler, .. } = &*self.shared;
         if matches!(claimed, Err(NoLease::Behind)) && slot.is_some() && !flow.pause.is_paused() {
             // A duplicate of this message was being claimed, in this batch or another.
@@ -400,14 +227,15 @@ impl Unordered {
             item.offer_claim(&claimed);
         }
         item.record_claim(&claimed);
-        flow::handle(flow, &**handler, &item.message, claimed, (item.starter(), item.stop()), &mut slot).await
+        flow::handle(flow, &**handler, &item.message, claimed, item.signals(), &mut slot).await
     }
 
     /// Passes on the result of `item`. Returns whether that may have woken another task.
     fn route_result(self: &Arc<Self>, item: InFlight, handled: Handled) -> bool {
         match handled {
             Handled::Succeeded(completion) => {
-                if !self.queue_for_writer(item, completion) {
+                let needs_writer = self.queue_for_writer(item, completion);
+                if !needs_writer {
                     return false;
                 }
                 self.tasks.spawn(Arc::clone(self).run_writer());
@@ -426,7 +254,9 @@ impl Unordered {
 
     /// Queues the completion for the writer. Returns whether a writer task must be started.
     fn queue_for_writer(&self, item: InFlight, completion: Completion) -> bool {
-        !self.outcomes.push([((), PendingOutcome::new(completion, Some(item)))]).is_empty()
+        let pending = PendingOutcome::new(completion, Some(item));
+        let new_queues = self.outcomes.push([((), pending)]);
+        !new_queues.is_empty()
     }
 
     /// The writer task: stores outcomes and settles their deliveries until none is left.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::control_report;
 use super::full_pool::{self, FullPool};
 use crate::activity::{STALL_AFTER, Wait};
-use crate::flow::RunPermit;
+use crate::flow::IsolationPermit;
 use crate::health::IssueKind;
 use crate::worker::Shared;
 
@@ -119,7 +119,7 @@ impl<'a> Watchdog<'a> {
             return None;
         }
         let setback = flow.client.activity.setback_since(now.saturating_sub(STALL_AFTER));
-        let cause = match (RunPermit::try_shared(), &setback) {
+        let cause = match (IsolationPermit::try_shared(), &setback) {
             (None, _) => {
                 "a message that was interrupted twice is running, or waiting to run, in isolation in this process"
             }

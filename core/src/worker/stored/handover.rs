@@ -42,7 +42,7 @@ use crate::worker::intake::budget::{BlockCause, Hold};
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::ordering::OrderRule;
 use crate::worker::reports::summary::FinalResult;
-use crate::worker::wait::place::{self, Place};
+use crate::worker::wait::location::{self, WaitLocation};
 use crate::worker::{Lanes, Shared};
 
 /// How soon a handover is tried again after an error, and while the queue is full.
@@ -201,7 +201,7 @@ pub(in crate::worker) async fn hand_over(
         return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
     }
     let cause = item.cause_of_wait(why, retry_after, Duration::ZERO);
-    if place::choose(item.origin(/* may_hand_over */ true), cause, order) != Place::Handover {
+    if location::choose(item.origin(/* may_hand_over */ true), cause, order) != WaitLocation::Handover {
         return Err(wait_reason);
     }
     let request = handovers.retry_request(item, retry_after);

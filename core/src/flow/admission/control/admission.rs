@@ -12,7 +12,7 @@ use tokio::sync::MutexGuard;
 use super::{Control, Reservation};
 use crate::flow::claim::Claimed;
 use crate::flow::execution::batch::awaits_run;
-use crate::flow::{Flow, RunPermit};
+use crate::flow::{Flow, IsolationPermit};
 
 /// The terms on which messages were admitted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,16 +40,16 @@ pub(crate) struct Admission {
 
 impl Admission {
     /// Waits until one message may start. This is cancel safe.
-    pub(crate) async fn acquire(flow: &Flow) -> (Self, RunPermit) {
+    pub(crate) async fn acquire(flow: &Flow) -> (Self, IsolationPermit) {
         loop {
             let admission = Self::wait(flow).await;
-            if let Some(permit) = RunPermit::try_shared() {
+            if let Some(permit) = IsolationPermit::try_shared() {
                 return (admission, permit);
             }
             // An isolated run can take minutes. An admission from before it would ignore a later pause, and all
             // waiting messages would start together, whatever the rate limit.
             drop(admission);
-            drop(RunPermit::shared().await);
+            drop(IsolationPermit::shared().await);
         }
     }
 
@@ -66,7 +66,7 @@ impl Admission {
             Some(Ok(grant)) => grant,
             _ => {
                 let _scheduled = flow.client.activity.progressing();
-                Box::pin(control.wait_for_turn(&flow.pause)).await
+                Box::pin(control.wait_for_grant(&flow.pause)).await
             }
         };
         Self { control: Some(Arc::clone(control)), grant, unspent: 1, unstarted_batch: None }
@@ -75,7 +75,7 @@ impl Admission {
     /// Waits for a lane's slot. While the breaker limits the worker, only one suspect lane may queue up for admission,
     /// so that a new message does not wait behind a whole run of poison messages. A lane is suspect if its head has
     /// been tried, or arrived before the breaker's last transition. The caller holds the guard until it is admitted.
-    pub(crate) async fn lane_turn<F: Future>(
+    pub(crate) async fn queue_lane<F: Future>(
         flow: &Flow,
         is_retry: bool,
         received_at: Duration,
@@ -91,8 +91,8 @@ impl Admission {
                 return (None, slot);
             }
         }
-        let turn = Box::pin(control.suspects_turn.lock()).await;
-        (limits_since().map(|_| turn), acquire_slot().await)
+        let guard = Box::pin(control.suspect_lane.lock()).await;
+        (limits_since().map(|_| guard), acquire_slot().await)
     }
 
     pub(crate) fn is_probe(&self) -> bool {
@@ -100,7 +100,16 @@ impl Admission {
     }
 
     /// Extends the admission from one message to at most `max`, without waiting. Returns the new number.
-    pub(crate) fn extend_to(&mut self, max: usize, is_batch: bool) -> usize {
+    pub(crate) fn extend_to(&mut self, max: usize) -> usize {
+        self.extend(max, /* is_batch */ false)
+    }
+
+    /// Like [`extend_to`](Self::extend_to), for messages that start together in one batch.
+    pub(crate) fn extend_to_batch(&mut self, max: usize) -> usize {
+        self.extend(max, /* is_batch */ true)
+    }
+
+    fn extend(&mut self, max: usize, is_batch: bool) -> usize {
         let Some(control) = self.control.as_ref().filter(|_| max > 1) else { return max };
         let now = control.clock.monotonic();
         let mut state = control.state();

@@ -16,7 +16,7 @@ use super::BatchMember;
 use super::searches::Search;
 use crate::flow::admission::window::{MAX_PAUSE, Snooze};
 use crate::flow::outcome::deferral::{self, MIN_SNOOZE};
-use crate::flow::{Flow, Message, Order, Place, Starter};
+use crate::flow::{BatchSlot, Flow, Message, Order, Starter};
 use crate::handler::{Failure, FailureKind};
 
 /// How often a batch waits in place and runs again unchanged.
@@ -52,7 +52,7 @@ impl Refusal {
         self,
         flow: &Flow,
         batch: &[&mut BatchMember<'_>],
-        place: Option<&mut Place>,
+        batch_slot: Option<&mut BatchSlot>,
     ) -> Next {
         let (Some(first), now) = (batch.first(), flow.clock.monotonic()) else { return Next::Wait };
         let waits_for = |one: &Message, next| self.order == Order::Strict && one.shares_ordering_key(next);
@@ -70,12 +70,13 @@ impl Refusal {
         let age = || leases().map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default();
         let is_again = self.is_half || self.repeats > 0 || were_refused;
         let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
-        let may_be_throttled = place.is_some() && flow.window.record_snooze(flow, snooze);
+        let may_be_throttled = batch_slot.is_some() && flow.window.record_snooze(flow, snooze);
         // Bisecting at half of `max_age` leaves the healthy messages time to succeed by themselves.
         let is_too_old = || batch.len() > 1 && age() >= flow.policy.max_age() / 2;
         // With `recover`, a crash during a wait in place would look like one in the handler.
-        let place = place.filter(|_| (may_be_throttled || is_too_old()) && !flow.recovers());
-        let may_repeat = place.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
+        let batch_slot = batch_slot.filter(|_| (may_be_throttled || is_too_old()) && !flow.recovers());
+        let may_repeat =
+            batch_slot.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
         // Half of the delay counts as having waited, because a handler may lengthen its snoozes.
         let has_waited = age() >= call_time + delay / 2;
         let next = if may_repeat && !is_too_old() {
@@ -86,12 +87,12 @@ impl Refusal {
             return Next::Wait;
         };
         // Under throttling, halves that ran immediately would be refused too.
-        if let (Some(place), Starter::Worker(closing)) = (place, first.starter) {
+        if let (Some(batch_slot), Starter::Worker(closing)) = (batch_slot, first.starter) {
             tokio::select! {
                 biased;
                 // Waiting could dead-letter every message of a batch that is too old.
                 () = closing.requested() => return if is_too_old() { Next::Bisect } else { Next::Wait },
-                () = place.wait(now + delay.min(MAX_PAUSE)) => {}
+                () = batch_slot.wait(now + delay.min(MAX_PAUSE)) => {}
             }
         }
         next

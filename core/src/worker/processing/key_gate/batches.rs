@@ -1,6 +1,6 @@
 //! Forms batches from the ready keys of each partition, and runs each in a [mixed lane](crate::worker::processing::lane::mixed).
 //!
-//! A full batch immediately joins the [queue of its partition](crate::worker::processing::turns). A smaller one waits
+//! A full batch immediately joins the [queue of its partition](crate::worker::processing::fair_semaphore). A smaller one waits
 //! for its linger time, and then for the partition's running batches, whose keys will fill it up. Otherwise the batches
 //! would shrink to one key each.
 
@@ -38,7 +38,7 @@ pub(super) struct Batches {
     max: usize,
     linger: Duration,
     partitions: BTreeMap<PartitionId, Partition>,
-    places: FuturesUnordered<BoxFuture<'static, PartitionId>>,
+    slot_requests: FuturesUnordered<BoxFuture<'static, PartitionId>>,
 }
 
 /// Keys that must be fetched again form batches of their own, so that the others don't wait for the broker.
@@ -66,22 +66,22 @@ struct Partition {
     oldest: Option<Duration>,
     running_batches: usize,
     last_start: Duration,
-    place: Place,
+    slot_request: SlotRequest,
 }
 
-/// A place in the partition's queue, which is taken while the slots or the window are full. When it is reached, the
+/// A request in the partition's queue, which is made while the slots or the window are full. When it is granted, the
 /// earlier batches have started, and the partition may add a partial one. More would only stay small while they wait.
 #[derive(Default, PartialEq, Eq)]
-enum Place {
+enum SlotRequest {
     #[default]
     None,
-    Taken,
-    Reached,
+    Waiting,
+    Granted,
 }
 
 impl Batches {
     pub(super) fn new(max: usize, linger: Duration) -> Self {
-        Self { max, linger, partitions: BTreeMap::new(), places: FuturesUnordered::new() }
+        Self { max, linger, partitions: BTreeMap::new(), slot_requests: FuturesUnordered::new() }
     }
 }
 
@@ -139,7 +139,9 @@ impl ReadyKeys for Batches {
             partition.ready.retain(|&key| stays(keys, key));
             let lengths = partition.ready.iter().filter_map(|&key| Some(keys.get(key)?.waiting.len()));
             (partition.messages, partition.oldest) = (lengths.sum(), None);
-            partition.messages > 0 || partition.running_batches > 0 || partition.place == Place::Taken
+            partition.messages > 0
+                || partition.running_batches > 0
+                || partition.slot_request == SlotRequest::Waiting
         });
     }
 
@@ -147,9 +149,9 @@ impl ReadyKeys for Batches {
         let max_delay = max_delay(&keys.shared, self.max);
         let has_room = keys.shared.flow.window.has_room(now);
         let start = |(id, partition): (&PartitionId, &mut Partition)| {
-            let has_reached_place = partition.place == Place::Reached;
-            if has_reached_place {
-                partition.place = Place::None;
+            let is_granted = partition.slot_request == SlotRequest::Granted;
+            if is_granted {
+                partition.slot_request = SlotRequest::None;
             }
             while partition.messages >= self.max {
                 partition.start(id.clone(), keys, self.max, now);
@@ -159,15 +161,15 @@ impl ReadyKeys for Batches {
                 return Some(due_at);
             }
             let has_slot = partition.running_batches == 0 || keys.shared.slots.available_permits() > 0;
-            if has_reached_place || (has_slot && has_room) {
+            if is_granted || (has_slot && has_room) {
                 partition.start(id.clone(), keys, self.max, now);
-            } else if partition.place == Place::None {
-                partition.place = Place::Taken;
+            } else if partition.slot_request == SlotRequest::None {
+                partition.slot_request = SlotRequest::Waiting;
                 let shared = Arc::clone(&keys.shared);
                 let id = id.clone();
-                self.places.push(Box::pin(async move {
-                    drop(shared.turns.acquire(shared.turns.queue(&id.lane)).await);
-                    drop(shared.enter_window().await);
+                self.slot_requests.push(Box::pin(async move {
+                    drop(shared.fair_slots.acquire(shared.fair_slots.queue(&id.lane)).await);
+                    drop(shared.acquire_batch_slot().await);
                     id
                 }));
             }
@@ -177,7 +179,10 @@ impl ReadyKeys for Batches {
     }
 
     async fn slot_freed(&mut self) {
-        let Some(id) = self.places.next().await else { return std::future::pending().await };
-        self.partitions.get_mut(&id).into_iter().for_each(|partition| partition.place = Place::Reached);
+        let Some(id) = self.slot_requests.next().await else { return std::future::pending().await };
+        self.partitions
+            .get_mut(&id)
+            .into_iter()
+            .for_each(|partition| partition.slot_request = SlotRequest::Granted);
     }
 }

@@ -151,8 +151,8 @@ impl Keys {
         (key.state, key.needs_lane) = (State::InLane, false);
         self.in_lanes += 1;
         self.queues.insert(key.id.clone(), std::mem::take(&mut key.waiting));
-        let ticket = Ticket { events: self.events.clone(), key: index, place: 0, was_slow: false };
-        let gated = Some((ticket, key.wait_reason.take()));
+        let ticket = Ticket { events: self.events.clone(), key: index, index_in_batch: 0, was_slow: false };
+        let gated = Some(lane::GatedKey { ticket, first_wait: key.wait_reason.take() });
         self.tasks.spawn(lane::process(
             Arc::clone(&self.shared),
             Arc::clone(&self.queues),
@@ -173,8 +173,12 @@ impl Keys {
         let len = key.waiting.len();
         key.state = State::Running { tickets: len.min(max), since: now };
         for mut item in key.waiting.drain(..len.min(max)) {
-            item.ticket =
-                Some(Ticket { events: self.events.clone(), key: index, place: items.len(), was_slow: false });
+            item.ticket = Some(Ticket {
+                events: self.events.clone(),
+                key: index,
+                index_in_batch: items.len(),
+                was_slow: false,
+            });
             items.push(item);
         }
         len
@@ -184,7 +188,7 @@ impl Keys {
     /// a partition waits until its messages are gone.
     pub(super) fn sweep(&mut self, ready: &mut impl ReadyKeys, now: Duration) {
         let delay = offload_delay(&self.shared);
-        let batch_size = self.shared.batch.map_or(0, |(size, _)| size);
+        let batch_size = self.shared.batch.map_or(0, |batch| batch.max_len);
         for (_, key) in &mut self.keys {
             // A key with a whole batch waiting would take the capacity of the others.
             let slow_after = if key.waiting.len() >= batch_size { OFFLOAD_AFTER } else { delay };

@@ -1,5 +1,5 @@
 //! Passes the next message of each ready key to the unordered dispatcher, as slots become free. Each key waits
-//! for its slot in the [queue of its partition](crate::worker::processing::turns), together with the lanes.
+//! for its slot in the [queue of its partition](crate::worker::processing::fair_semaphore), together with the lanes.
 //!
 //! Under load, slots are freed one at a time, and each claim call costs a round trip. An inbox usually has more slots
 //! than connections, so keys that would only queue for a connection wait here instead, and share one call.
@@ -27,8 +27,8 @@ use super::{ReadyKeys, prefers_lane};
 use crate::flow::admission::control::Admission;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
+use crate::worker::processing::fair_semaphore::{FairPermit, PartitionShare, Queue};
 use crate::worker::processing::ordering::LaneId;
-use crate::worker::processing::turns::{Granted, Queue, Turn};
 use crate::worker::processing::unordered::{MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
 
 /// How long keys wait for others while their partitions have a backlog for connections. The limit is for duplicates,
@@ -39,10 +39,10 @@ pub(super) struct Singles {
     unordered: Arc<Unordered>,
     indexes: BTreeMap<LaneId, usize>,
     partitions: Slab<Partition>,
-    /// A place in a partition's queue for each ready key that has no slot yet. It returns the partition's index.
-    places: FuturesUnordered<BoxFuture<'static, (usize, Option<Granted>)>>,
+    /// A request in a partition's queue for each ready key that has no slot yet. It returns the partition's index.
+    slot_requests: FuturesUnordered<BoxFuture<'static, (usize, Option<FairPermit>)>>,
     /// The keys that have one of `slots`.
-    granted: VecDeque<(usize, Turn)>,
+    granted: VecDeque<(usize, PartitionShare)>,
     slots: Option<OwnedSemaphorePermit>,
     /// When the wait for more slots began.
     linger_start: Option<Duration>,
@@ -53,7 +53,7 @@ struct Partition {
     /// The keys that have no slot yet.
     ready: VecDeque<usize>,
     /// This exceeds the number of those keys after some were removed.
-    places: usize,
+    slot_requests: usize,
 }
 
 impl Singles {
@@ -62,25 +62,25 @@ impl Singles {
             unordered,
             indexes: BTreeMap::new(),
             partitions: Slab::new(),
-            places: FuturesUnordered::new(),
+            slot_requests: FuturesUnordered::new(),
             granted: VecDeque::new(),
             slots: None,
             linger_start: None,
         }
     }
 
-    fn grant(&mut self, key: usize, (turn, slot): Granted) {
-        self.granted.push_back((key, turn));
+    fn grant(&mut self, key: usize, FairPermit { share, permit: slot }: FairPermit) {
+        self.granted.push_back((key, share));
         match &mut self.slots {
             Some(slots) => slots.merge(slot),
             None => self.slots = Some(slot),
         }
     }
 
-    /// Gives the slot to the first key of the partition whose place was reached.
-    fn reach_place(&mut self, (index, granted): (usize, Option<Granted>)) {
+    /// Gives the slot to the first key of the partition whose request was granted.
+    fn end_request(&mut self, (index, granted): (usize, Option<FairPermit>)) {
         let Some(partition) = self.partitions.get_mut(index) else { return };
-        partition.places -= 1;
+        partition.slot_requests -= 1;
         if let Some(granted) = granted
             && let Some(key) = partition.ready.pop_front()
         {
@@ -96,7 +96,7 @@ impl Singles {
             return None;
         }
         let start = *self.linger_start.get_or_insert(now);
-        if !self.places.is_empty() && now < start + SLOT_LINGER {
+        if !self.slot_requests.is_empty() && now < start + SLOT_LINGER {
             return Some(start + SLOT_LINGER);
         }
         // The gate is not told when a lane or another consumer frees a connection, so it polls.
@@ -122,20 +122,20 @@ impl Singles {
     fn start_with(&mut self, slots: OwnedSemaphorePermit, keys: &mut Keys, now: Duration) {
         let count = slots.num_permits();
         let mut admitted = unconstrained(Admission::acquire(&keys.shared.flow)).now_or_never();
-        let max = admitted.as_mut().map_or(0, |(admission, _)| admission.extend_to(count, false));
+        let max = admitted.as_mut().map_or(0, |(admission, _)| admission.extend_to(count));
         let mut items = Vec::with_capacity(max);
-        let mut turns = Vec::with_capacity(max);
-        for (key, turn) in self.granted.drain(..count) {
+        let mut shares = Vec::with_capacity(max);
+        for (key, share) in self.granted.drain(..count) {
             if items.len() < max && !keys.head(key).is_some_and(InFlight::is_key_held) {
                 keys.take(key, 1, now, &mut items);
-                turns.push(turn);
+                shares.push(share);
             } else {
                 keys.start_lane(key);
             }
         }
         if let Some((admission, permit)) = admitted.filter(|_| !items.is_empty()) {
             keys.tasks
-                .spawn(Arc::clone(&self.unordered).run_concurrently(items, slots, turns, admission, permit));
+                .spawn(Arc::clone(&self.unordered).run_concurrently(items, slots, shares, admission, permit));
         }
     }
 }
@@ -156,24 +156,24 @@ impl ReadyKeys for Singles {
         }
         let index = *self.indexes.entry(id.partition()).or_insert_with(|| {
             self.partitions.insert(Partition {
-                queue: keys.shared.turns.queue(id),
+                queue: keys.shared.fair_slots.queue(id),
                 ready: VecDeque::new(),
-                places: 0,
+                slot_requests: 0,
             })
         });
         let Some(partition) = self.partitions.get_mut(index) else { return false };
-        if partition.places == 0
-            && let Some(granted) = keys.shared.turns.try_acquire(partition.queue.as_ref())
+        if partition.slot_requests == 0
+            && let Some(granted) = keys.shared.fair_slots.try_acquire(partition.queue.as_ref())
         {
             self.grant(key, granted);
             return true;
         }
         partition.ready.push_back(key);
-        if partition.places < partition.ready.len() {
-            partition.places += 1;
+        if partition.slot_requests < partition.ready.len() {
+            partition.slot_requests += 1;
             let shared = Arc::clone(&keys.shared);
             let queue = partition.queue.clone();
-            self.places.push(Box::pin(async move { (index, shared.turns.acquire(queue).await) }));
+            self.slot_requests.push(Box::pin(async move { (index, shared.fair_slots.acquire(queue).await) }));
         }
         true
     }
@@ -182,14 +182,14 @@ impl ReadyKeys for Singles {
         self.granted.retain(|&(key, _)| stays(keys, key));
         self.partitions.retain(|_, partition| {
             partition.ready.retain(|&key| stays(keys, key));
-            partition.places > 0
+            partition.slot_requests > 0
         });
         self.indexes.retain(|_, index| self.partitions.contains(*index));
     }
 
     fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
-        while let Some(Some(place)) = unconstrained(self.places.next()).now_or_never() {
-            self.reach_place(place);
+        while let Some(Some(request)) = unconstrained(self.slot_requests.next()).now_or_never() {
+            self.end_request(request);
         }
         if let Some(check_at) = self.linger(keys, now) {
             return Some(check_at);
@@ -204,8 +204,8 @@ impl ReadyKeys for Singles {
     }
 
     async fn slot_freed(&mut self) {
-        match self.places.next().await {
-            Some(place) => self.reach_place(place),
+        match self.slot_requests.next().await {
+            Some(request) => self.end_request(request),
             None => std::future::pending().await,
         }
     }

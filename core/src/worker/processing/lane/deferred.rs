@@ -8,7 +8,8 @@
 
 use futures_util::future::join_all;
 
-use super::{Blocked, Lane};
+use super::Lane;
+use super::run::Blocked;
 use crate::flow::claim::NoLease;
 use crate::flow::disposition::{Disposition, Later};
 use crate::flow::execution::batch;
@@ -120,7 +121,7 @@ impl Lane<'_> {
                 Some(claimed)
             };
             let message = &item.message;
-            let signals = (item.starter(), item.stop());
+            let signals = item.signals();
             calls.push(async move {
                 match flow::handle(flow, handler, message, claimed?, signals, &mut ()).await {
                     Handled::Decided(reason) => Some(reason),

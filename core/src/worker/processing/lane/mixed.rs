@@ -29,7 +29,7 @@ pub(in crate::worker) async fn process(
     lane.backlog.can_offload = items.first().is_some_and(InFlight::can_offload);
     (lane.deliveries, lane.split_after) = (items.into(), Some(SPLIT_AFTER));
     lane.is_slow = false;
-    let wait_reason = match lane.advance().await {
+    let wait_reason = match lane.take_turn().await {
         Err(Interrupted::HeadWaits(reason)) => Some(reason),
         _ => None,
     };
@@ -40,7 +40,7 @@ pub(in crate::worker) async fn process(
     let mut left = std::mem::take(&mut lane.deferred);
     left.extend(lane.deliveries.drain(..).map(|item| (item, wait_reason.take())));
     // Duplicates have moved: either right behind their originals, which may have other keys, or behind a delayed batch.
-    left.sort_by_key(|(item, _)| item.ticket.as_ref().map(|ticket| ticket.place));
+    left.sort_by_key(|(item, _)| item.ticket.as_ref().map(|ticket| ticket.index_in_batch));
     while let Some((item, reason)) = left.pop() {
         item.return_to_gate(if lane.must_split || reason.is_some() {
             Resume::InLane(reason)
@@ -67,6 +67,8 @@ impl Lane<'_> {
         }
         self.deliveries.extend(behind);
         let tickets = self.deliveries.iter_mut().filter_map(|item| item.ticket.as_mut());
-        tickets.enumerate().for_each(|(place, ticket)| ticket.place = place);
+        for (index, ticket) in tickets.enumerate() {
+            ticket.index_in_batch = index;
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! The stages of one turn of a lane, in which it claims a batch from its head and runs it.
+//! The stages of one *turn* of a lane, in which it acquires capacity, claims messages from its head and runs them.
 
 use std::time::Duration;
 
@@ -8,15 +8,16 @@ use futures_util::future::{join, join_all};
 use super::Lane;
 use crate::clock::timeout;
 use crate::flow::admission::control::Admission;
-use crate::flow::claim::{self, Subject};
+use crate::flow::claim::{self, Starting, Subject};
 use crate::flow::disposition::Disposition;
 use crate::flow::execution::batch;
-use crate::flow::{Lease, Order, Place, RunPermit, SHORT_TIMEOUT};
+use crate::flow::{BatchSlot, IsolationPermit, Lease, Order, SHORT_TIMEOUT};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
+use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::pipeline::PendingOutcome;
+use crate::worker::processing::run_capacity::RunCapacity;
 use crate::worker::processing::slow_lanes::SLOW_HANDLER;
-use crate::worker::processing::turns::Granted;
 use crate::worker::stored::handover::{hand_over_followers, release_stored};
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 
@@ -26,7 +27,7 @@ use self::Interrupted::{Flushed, HeadChanged, HeadWaits, Rejoins, WriteFailed};
 pub(super) enum Interrupted {
     /// The head has left the lane, or needs an earlier stage again.
     HeadChanged,
-    /// The lane gave up its slot to store earlier outcomes first.
+    /// The lane gave up its capacity to store earlier outcomes first.
     Flushed,
     /// An earlier outcome was not stored, so its message becomes the head again.
     WriteFailed,
@@ -37,16 +38,8 @@ pub(super) enum Interrupted {
 
 type Stage<T = ()> = Result<T, Interrupted>;
 
-/// The capacity that a lane holds during its turn.
-struct Slot {
-    admission: Admission,
-    place: Option<Place>,
-    _handler: Option<Granted>,
-    _slow_lane: Option<Granted>,
-}
-
 impl Lane<'_> {
-    pub(super) async fn advance(&mut self) -> Stage {
+    pub(super) async fn take_turn(&mut self) -> Stage {
         // Start writing finished outcomes now, so that the write overlaps with the next claim.
         let _ = self.pipeline.step().now_or_never();
         // The broker redelivers these to the next owner of their partition.
@@ -58,14 +51,15 @@ impl Lane<'_> {
         if self.needs_handover() {
             Box::pin(self.store_followers()).await?;
         }
-        let (mut slot, permit) = self.acquire_slot().await?;
+        let mut capacity = self.acquire_capacity().await?;
         let has_pending_outcomes = self.pipeline.len() > 0;
-        self.claim(&mut slot.admission, permit).await?;
+        self.claim(&mut capacity.admission, capacity.isolation_permit).await?;
         if self.rejoins_after_takeover() {
-            Box::pin(Lease::release_all(std::mem::take(&mut self.claims).flatten().collect())).await;
+            let leases = std::mem::take(&mut self.claims).flatten().collect();
+            Box::pin(Lease::release_all(leases)).await;
             return Err(Rejoins);
         }
-        self.run_claims(has_pending_outcomes, slot.place.take()).await
+        self.run_claims(has_pending_outcomes, capacity.batch_slot.take()).await
     }
 
     /// Requests the offloaded deliveries of the next batch, and waits for the head.
@@ -75,7 +69,7 @@ impl Lane<'_> {
         // A head that is retried will probably block the lane again.
         let is_retry = self.deliveries.front().ok_or(HeadChanged)?.is_retry();
         let count = if is_retry && !is_throttled { 1 } else { self.batch_size.current() };
-        self.deliveries.iter_mut().take(count).for_each(|item| _ = item.try_load());
+        self.try_load(count);
         let (head, behind) = self.deliveries.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
         // The deliveries behind the head may hold the capacity that the head needs.
         let offer = |item: &mut InFlight| item.is_loading() || item.offload();
@@ -94,11 +88,18 @@ impl Lane<'_> {
             let rest = join_all(self.deliveries.iter_mut().take(count).map(InFlight::load));
             self.pipeline.write_during(timeout(clock, OFFLOAD_AFTER, rest)).await;
         }
-        self.deliveries.iter_mut().take(count).for_each(|item| _ = item.try_load());
+        self.try_load(count);
         if self.split_after.is_some() {
             self.move_loaded_to_front();
         }
         Ok(())
+    }
+
+    /// Requests the first `count` deliveries if they are offloaded, and takes in those that have returned.
+    fn try_load(&mut self, count: usize) {
+        for item in self.deliveries.iter_mut().take(count) {
+            item.try_load();
+        }
     }
 
     /// Identifies the next messages. Lookups run concurrently, and finished outcomes are stored meanwhile.
@@ -108,13 +109,13 @@ impl Lane<'_> {
         if self.deliveries.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
             return Ok(());
         }
-        let mut next = self.deliveries.iter_mut().take(count).map(InFlight::identify);
+        let mut lookups = self.deliveries.iter_mut().take(count).map(InFlight::identify);
+        let head_lookup = lookups.next().ok_or(HeadChanged)?;
         // Slow lookups must not delay the head. They are retried later, at the latest when their message is the head.
-        let lookups =
-            join(next.next().ok_or(HeadChanged)?, timeout(&*flow.clock, SHORT_TIMEOUT, join_all(next)));
+        let other_lookups = timeout(&*flow.clock, SHORT_TIMEOUT, join_all(lookups));
         tokio::select! {
             biased;
-            (head, _) = lookups => head.map_err(|reason| HeadWaits(Disposition::Unsettled(reason))),
+            (head, _) = join(head_lookup, other_lookups) => head.map_err(|reason| HeadWaits(Disposition::Unsettled(reason))),
             () = self.pipeline.write_until_failure() => Err(WriteFailed),
         }
     }
@@ -133,79 +134,95 @@ impl Lane<'_> {
     }
 
     /// Waits until the head may start in the current mode.
-    async fn acquire_slot(&mut self) -> Stage<(Slot, RunPermit)> {
-        let Shared { flow, turns, slow_lanes, .. } = self.shared;
-        let id = self.backlog.id;
-        let slow_lane = match slow_lanes.permits.as_ref().filter(|_| self.is_slow) {
-            Some(permits) => Box::pin(self.offload_during(permits.acquire(permits.queue(id)))).await?,
-            None => None,
+    async fn acquire_capacity(&mut self) -> Stage<RunCapacity> {
+        let shared = self.shared;
+        let slow_lane_slot = match &shared.slow_lanes.permits {
+            Some(slots) if self.is_slow => {
+                let slot = slots.acquire(slots.queue(self.backlog.id));
+                Box::pin(self.offload_during(slot)).await?
+            }
+            _ => None,
         };
         if self.pipeline.has_failed_write() {
             return Err(WriteFailed);
         }
         let head = self.deliveries.front().ok_or(HeadChanged)?;
         let closing = head.closing();
-        let is_retry = head.is_retry();
-        let received_at = head.received_at;
-        let (handler, place, (admission, permit)) = tokio::select! {
+        let mut capacity = tokio::select! {
             biased;
-            acquired = async {
-                let acquire = || turns.acquire(turns.queue(id));
-                let (_turn, handler) = Admission::lane_turn(flow, is_retry, received_at, acquire).await;
-                (handler, self.shared.enter_window().await, Admission::acquire(flow).await)
-            } => acquired,
+            capacity = queue_for_capacity(shared, self.backlog.id, head.is_retry(), head.received_at) => {
+                capacity.ok_or(HeadChanged)?
+            }
             () = closing.requested() => return Err(HeadChanged),
             () = self.pipeline.write_until_failure() => return Err(WriteFailed),
         };
-        let slot = Slot { admission, place, _handler: handler, _slow_lane: slow_lane };
-        let key = self.deliveries.front().filter(|head| !head.is_closing()).ok_or(HeadChanged)?.message.key();
-        let mode = flow.mode.get();
-        // If the mode has changed, first store the outcomes of the previous mode. In `Observe`, a duplicate also
-        // waits for its original's outcome, so that it is counted as a duplicate.
-        if mode != self.mode
-            || (!mode.is_enforced() && key.is_some_and(|key| self.pipeline.contains_key(key)))
-        {
-            drop((slot, permit));
+        capacity.slow_lane_slot = slow_lane_slot;
+
+        let head = self.deliveries.front().filter(|head| !head.is_closing()).ok_or(HeadChanged)?;
+        let mode = shared.flow.mode.get();
+        // In `Observe`, a duplicate waits for its original's outcome, so that it is counted as a duplicate.
+        let awaits_original =
+            !mode.is_enforced() && head.message.key().is_some_and(|key| self.pipeline.contains_key(key));
+        // If the mode has changed, first store the outcomes of the previous mode.
+        if mode != self.mode || awaits_original {
+            drop(capacity);
             self.pipeline.drain_to(0).await;
             self.mode = mode;
             return Err(Flushed);
         }
-        Ok((slot, permit))
+        Ok(capacity)
     }
 
     /// Claims as many messages from the head as are ready and admitted.
-    async fn claim(&mut self, admission: &mut Admission, permit: RunPermit) -> Stage {
-        let flow = &self.shared.flow;
-        let in_batches = self.shared.batch(self.mode).is_some();
-        let count = if self.mode.is_enforced() { self.batch_size.current() } else { 1 };
-        let claimable = self.deliveries.iter().take(self.loaded_count(count)).take_while(|item| {
-            !item.message.awaits_decoding(flow) && !item.awaits_handover() && !item.awaits_lookup()
-        });
-        let count @ 1.. = claimable.count() else { return Err(HeadChanged) };
-        let count = admission.extend_to(count, in_batches);
+    async fn claim(&mut self, admission: &mut Admission, permit: IsolationPermit) -> Stage {
+        let ready_count = self.claimable_count();
+        if ready_count == 0 {
+            return Err(HeadChanged);
+        }
+        let in_batches = self.in_batches();
+        let count = if in_batches {
+            admission.extend_to_batch(ready_count)
+        } else {
+            admission.extend_to(ready_count)
+        };
         let subjects: Vec<_> =
             self.deliveries.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
+        // Without batches, only the head can start immediately, and only if the pipeline can take its outcome.
         let starting_count = if in_batches { count } else { usize::from(self.pipeline.len() < self.depth) };
-        let permit = Some((permit, starting_count)).filter(|_| starting_count > 0);
-        let mut claims =
-            self.pipeline.write_during(claim::many(flow, self.mode, &subjects, Order::Strict, permit)).await;
-        self.pipeline
-            .write_during(release_stored(self.shared, self.deliveries.make_contiguous(), &mut claims))
-            .await;
+        let starting = Some(Starting { count: starting_count, permit }).filter(|starting| starting.count > 0);
+
+        let claim = claim::many(&self.shared.flow, self.mode, &subjects, Order::Strict, starting);
+        let mut claims = self.pipeline.write_during(claim).await;
+        let release = release_stored(self.shared, self.deliveries.make_contiguous(), &mut claims);
+        self.pipeline.write_during(release).await;
         admission.assign(&mut claims);
-        self.deliveries.iter_mut().zip(&claims).for_each(|(item, claimed)| item.offer_claim(claimed));
+        for (item, claimed) in self.deliveries.iter_mut().zip(&claims) {
+            item.offer_claim(claimed);
+        }
         self.claims = claims.into_iter();
         Ok(())
     }
 
+    /// Returns how many messages in a row, from the head on, the next claim may include.
+    fn claimable_count(&self) -> usize {
+        let flow = &self.shared.flow;
+        let max = if self.mode.is_enforced() { self.batch_size.current() } else { 1 };
+        let is_ready = |item: &&InFlight| {
+            !item.message.awaits_decoding(flow) && !item.awaits_handover() && !item.awaits_lookup()
+        };
+        self.deliveries.iter().take(self.loaded_count(max)).take_while(is_ready).count()
+    }
+
     /// Runs the claimed messages, and releases the claims that are left.
-    async fn run_claims(&mut self, has_pending_outcomes: bool, place: Option<Place>) -> Stage {
+    async fn run_claims(&mut self, has_pending_outcomes: bool, batch_slot: Option<BatchSlot>) -> Stage {
         let flow = &self.shared.flow;
         let unclaimed_count = self.deliveries.len().saturating_sub(self.claims.len());
         let began = flow.clock.monotonic();
         let runnable_count = self.runnable_count();
-        let wait_reason = self.run(has_pending_outcomes, place).await;
-        self.record_speed(began, runnable_count.saturating_sub(self.runnable_count()));
+        let wait_reason = self.run(has_pending_outcomes, batch_slot).await;
+        let run_count = runnable_count.saturating_sub(self.runnable_count());
+        self.record_speed(began, run_count);
+
         let mut claims = std::mem::take(&mut self.claims);
         self.must_split |= claims.as_slice().iter().any(batch::has_failed);
         // A batch handler may have continued after a failure. The messages that it completed must not run again.
@@ -213,16 +230,21 @@ impl Lane<'_> {
         for claimed in claims.as_mut_slice() {
             match batch::take_completion(claimed) {
                 Some(completion) => {
-                    self.pipeline.push(PendingOutcome::new(completion, self.deliveries.remove(index)))
+                    let item = self.deliveries.remove(index);
+                    self.pipeline.push(PendingOutcome::new(completion, item));
                 }
                 None => index += 1,
             }
         }
-        self.pipeline.write_during(Lease::release_all(claims.flatten().collect())).await;
+        let unused_leases = claims.flatten().collect();
+        self.pipeline.write_during(Lease::release_all(unused_leases)).await;
         if flow.defers_commits() {
             self.pipeline.drain_to(0).await;
         }
-        wait_reason.map_or(Ok(()), |reason| Err(HeadWaits(reason)))
+        match wait_reason {
+            Some(reason) => Err(HeadWaits(reason)),
+            None => Ok(()),
+        }
     }
 
     /// Awaits `wait`, and offloads the backlog if that takes long.
@@ -241,24 +263,24 @@ impl Lane<'_> {
     /// Returns whether the head has now got the claim that it waited for, and should join a batch of other keys. After a
     /// crash, every key waits for a lease at the same time, and would otherwise make a call of its own.
     fn rejoins_after_takeover(&mut self) -> bool {
-        std::mem::take(&mut self.awaits_other_claim)
-            && self.shared.has_batch_handler()
-            && self.pipeline.len() == 0
-            && self
-                .claims
-                .as_slice()
-                .first()
-                .is_some_and(|head| batch::can_share_call(&self.shared.flow, head))
-            && self.count_rejoin()
+        let has_waited = std::mem::take(&mut self.awaits_other_claim);
+        if !has_waited || !self.shared.has_batch_handler() || self.pipeline.len() > 0 {
+            return false;
+        }
+        let head = self.claims.as_slice().first();
+        head.is_some_and(|head| batch::can_share_call(&self.shared.flow, head)) && self.count_rejoin()
     }
 
     /// Returns whether the lane has followers, or its held keys are unknown. A paused worker leaves followers in the
     /// broker.
     fn needs_handover(&self) -> bool {
-        self.shared.handover.is_some()
-            && (self.deliveries.front().is_some_and(InFlight::awaits_held_keys)
-                || (self.deliveries.iter().any(InFlight::awaits_handover)
-                    && !self.shared.flow.pause.is_paused()))
+        if self.shared.handover.is_none() {
+            return false;
+        }
+        if self.deliveries.front().is_some_and(InFlight::awaits_held_keys) {
+            return true;
+        }
+        self.deliveries.iter().any(InFlight::awaits_handover) && !self.shared.flow.pause.is_paused()
     }
 
     fn is_head_ready(&self) -> bool {
@@ -274,7 +296,7 @@ impl Lane<'_> {
 
     /// Records that `run_count` messages were handled since `began`.
     fn record_speed(&mut self, began: Duration, run_count: usize) {
-        let calls = if self.shared.batch(self.mode).is_some() { run_count.min(1) } else { run_count };
+        let calls = if self.in_batches() { run_count.min(1) } else { run_count };
         let took = self.shared.flow.clock.monotonic().saturating_sub(began);
         if let Some(average) = took.checked_div(u32::try_from(calls).unwrap_or(u32::MAX))
             && self.split_after.is_none()
@@ -289,4 +311,19 @@ impl Lane<'_> {
     fn loaded_count(&self, max: usize) -> usize {
         self.deliveries.iter().take(max).take_while(|item| !item.is_offloaded()).count()
     }
+}
+
+/// Waits for a handler slot in the queue of the lane's partition, and then for the rest of its capacity. `is_retry` and
+/// `received_at` describe the lane's head. This is cancel safe.
+async fn queue_for_capacity(
+    shared: &Shared,
+    lane: &LaneId,
+    is_retry: bool,
+    received_at: Duration,
+) -> Option<RunCapacity> {
+    let slots = &shared.fair_slots;
+    let acquire_slot = || slots.acquire(slots.queue(lane));
+    let (_suspect_guard, handler_slot) =
+        Admission::queue_lane(&shared.flow, is_retry, received_at, acquire_slot).await;
+    Some(RunCapacity::acquire_rest(shared, handler_slot?).await)
 }

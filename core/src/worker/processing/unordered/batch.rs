@@ -1,118 +1,114 @@
-//! Distributes messages that were claimed together among tasks.
-//!
-//! A task takes one message after another, so handlers that return immediately don't need a task each. Before it
-//! starts, it spawns helper tasks that do the same. As a result, no message waits for another message's handler,
-//! whether that handler awaits, computes or blocks.
+//! Passes unordered deliveries to a batch handler or a shared transaction, and routes the result of each.
 
-use std::iter::Zip;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::vec::IntoIter;
+use std::sync::Arc;
 
-use tokio::sync::OwnedSemaphorePermit;
+use futures_util::future::join_all;
 
-use crate::flow::claim::Claimed;
-use crate::flow::{AttemptError, Caller};
+use super::{MAX_CLAIM_BATCH, Unordered};
+use crate::flow::claim::{Claimed, NoLease};
+use crate::flow::execution::batch;
+use crate::flow::{Handled, Lease, Order};
+use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::processing::turns::Turn;
+use crate::worker::processing::run_capacity::RunCapacity;
 
-pub(super) struct Batch(Mutex<BatchState>);
+/// A delivery and the result of its claim.
+type Member = (InFlight, Claimed);
 
-struct BatchState {
-    remaining: Zip<IntoIter<InFlight>, IntoIter<Claimed>>,
-    /// The number of tasks that are spawned but have not called `register_task` yet.
-    spawned_tasks: usize,
-    slots: OwnedSemaphorePermit,
-    /// The turns of the remaining messages.
-    turns: IntoIter<Turn>,
-    /// The number of slots in use.
-    running: usize,
-}
-
-impl BatchState {
-    /// Frees unused slots once all messages have started, and returns whether there were any. If slots were freed
-    /// earlier, one at a time, the dispatcher would make a claim call for each.
-    fn free_slots(&mut self) -> bool {
-        let unused = self.slots.num_permits().saturating_sub(self.running);
-        self.remaining.len() == 0 && unused > 0 && self.slots.split(unused).is_some()
-    }
-}
-
-impl Batch {
-    pub(super) fn new(
-        items: Vec<InFlight>,
-        claims: Vec<Claimed>,
-        slots: OwnedSemaphorePermit,
-        turns: Vec<Turn>,
-    ) -> Self {
-        Self(Mutex::new(BatchState {
-            remaining: items.into_iter().zip(claims),
-            spawned_tasks: 1,
-            slots,
-            turns: turns.into_iter(),
-            running: 0,
-        }))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BatchState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Registers a task that is starting, and returns how many helper tasks it must spawn.
-    ///
-    /// Helpers are spawned two at a time, up to one per message plus one per thread. The surplus is needed because
-    /// Tokio pins the most recently spawned task to its thread, even while that thread blocks.
-    pub(super) fn register_task(&self) -> usize {
-        let threads = tokio::runtime::Handle::current().metrics().num_workers();
-        let mut state = self.lock();
-        let helpers = if state.remaining.len() > 1 && state.spawned_tasks < state.remaining.len() + threads {
-            2
-        } else {
-            0
+impl Unordered {
+    pub(super) async fn run_as_batch(self: Arc<Self>, mut items: Vec<InFlight>, mut capacity: RunCapacity) {
+        let Shared { flow, handler, .. } = &*self.shared;
+        let claims = self.claim(&mut items, &mut capacity.admission, capacity.isolation_permit).await;
+        let mut remaining: Vec<Member> = items.into_iter().zip(claims).collect();
+        // A batch that fails is bisected, so it can take several calls.
+        loop {
+            // Before any await, so that no finished result is lost if this task is dropped.
+            self.route_completions(&mut remaining);
+            self.finish_without_handler(&mut remaining).await;
+            let open = remaining.iter_mut().filter(|(_, claimed)| batch::can_join_batch(claimed));
+            let members: Vec<_> = open.map(|(item, claimed)| item.batch_member(claimed)).collect();
+            if members.is_empty() {
+                break;
+            }
+            batch::run(flow, &**handler, members, Order::Any, None, capacity.batch_slot.as_mut()).await;
+        }
+        // Messages that begin their waits in the store together are due together, and so share a batch again.
+        let waits_in_store = |(item, claimed): &mut Member| {
+            batch::is_deferred(claimed) && (item.message.is_queued() || item.may_move_into_store())
         };
-        state.spawned_tasks = state.spawned_tasks.saturating_sub(1) + helpers;
-        helpers
+        let deferred = remaining.extract_if(.., waits_in_store).collect();
+        self.finish_together(deferred).await;
+        self.finish_rest(remaining).await;
     }
 
-    pub(super) fn next(&self) -> Option<(InFlight, Claimed, Slot<'_>)> {
-        let mut state = self.lock();
-        let (item, claimed) = state.remaining.next()?;
-        state.running += 1;
-        let slot = Slot {
-            batch: self,
-            freed_others: state.free_slots(),
-            is_ordered: item.ticket.is_some(),
-            _turn: state.turns.next(),
-        };
-        Some((item, claimed, slot))
+    /// Passes the messages that have succeeded to the writer, and leaves the others in `remaining`.
+    fn route_completions(self: &Arc<Self>, remaining: &mut Vec<Member>) {
+        for (item, mut claimed) in std::mem::take(remaining) {
+            if let Some(completion) = batch::take_completion(&mut claimed) {
+                self.route_result(item, Handled::Succeeded(completion));
+            } else {
+                remaining.push((item, claimed));
+            }
+        }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.lock().remaining.len() == 0
+    /// Finishes the messages that need no handler, so that they don't wait for one. The others stay in `remaining`.
+    async fn finish_without_handler(self: &Arc<Self>, remaining: &mut Vec<Member>) {
+        for (mut item, claimed) in std::mem::take(remaining) {
+            let needs_no_handler = matches!(
+                claimed,
+                Err(NoLease::Behind | NoLease::Wait(..) | NoLease::Completed(_) | NoLease::SettledByBatch(_))
+            );
+            if needs_no_handler {
+                let handled = self.handle(&mut item, claimed, None).await;
+                self.route_result(item, handled);
+            } else {
+                remaining.push((item, claimed));
+            }
+        }
     }
-}
 
-/// The slot of one handler.
-pub(super) struct Slot<'a> {
-    batch: &'a Batch,
-    /// Whether other slots were freed when this one was taken.
-    pub(super) freed_others: bool,
-    is_ordered: bool,
-    _turn: Option<Turn>,
-}
-
-impl Drop for Slot<'_> {
-    fn drop(&mut self) {
-        let mut state = self.batch.lock();
-        state.running -= 1;
-        state.free_slots();
+    /// Finishes the messages that join no further batch: those that have failed, must run by themselves, or were held
+    /// back.
+    async fn finish_rest(self: &Arc<Self>, remaining: Vec<Member>) {
+        let mut held_back = Vec::new();
+        let mut held_back_leases = Vec::new();
+        let mut closing = Vec::new();
+        for (mut item, claimed) in remaining {
+            if batch::is_held_back(&claimed) {
+                held_back.push(item);
+                held_back_leases.extend(claimed);
+            } else if item.is_closing() {
+                closing.push((item, claimed));
+            } else {
+                // A revoked partition must not wait for the handlers behind its messages.
+                self.finish_together(std::mem::take(&mut closing)).await;
+                let handled = self.handle(&mut item, claimed, None).await;
+                self.route_result(item, handled);
+            }
+        }
+        // One by one, the releases of a large batch would delay a shutdown.
+        self.finish_together(closing).await;
+        if !held_back.is_empty() {
+            Lease::release_all(held_back_leases).await;
+            for item in &held_back {
+                item.message.wait_for_slot();
+            }
+            self.enqueue(held_back);
+        }
     }
-}
 
-impl Caller for Option<Slot<'_>> {
-    /// Frees the slot, which is only needed while the handler runs and not while the outcome is written. An ordered
-    /// message that has failed keeps it, as in a lane, so that the pause after a failure slows down other keys too.
-    async fn before_write(&mut self, failure: Option<&mut AttemptError>) -> bool {
-        self.take_if(|slot| failure.is_none() || !slot.is_ordered);
-        true
+    /// Ends the claims of messages that make no further call of the handler, so that they share the store's writes.
+    async fn finish_together(self: &Arc<Self>, mut members: Vec<Member>) {
+        while !members.is_empty() {
+            let count = members.len().min(MAX_CLAIM_BATCH);
+            let calls = members.drain(..count).map(|(mut item, claimed)| async {
+                let handled = self.handle(&mut item, claimed, None).await;
+                (item, handled)
+            });
+            for (item, handled) in join_all(calls).await {
+                self.route_result(item, handled);
+            }
+        }
     }
 }

@@ -51,7 +51,7 @@ impl<'a> Demand<'a> {
     /// it, and entries that are slow to decode would never start.
     pub(super) fn sweep(&mut self) {
         let now = self.shared.flow.clock.monotonic();
-        let (_, linger) = self.shared.batch.unwrap_or_default();
+        let linger = self.shared.batch.map_or(Duration::ZERO, |batch| batch.linger);
         if let Some(cutoff) = now.checked_sub(MAX_SLOT_WAIT + linger).filter(|_| now >= self.sweep_at)
             && !self.taken.has_decoded_since(cutoff)
         {
@@ -69,7 +69,7 @@ impl<'a> Demand<'a> {
         }
         let (unstarted, recent_starts) = self.taken.pace(now);
         let free = slots.available_permits();
-        let per_slot = batch.map_or(1, |(size, _)| size);
+        let per_slot = batch.map_or(1, |batch| batch.max_len);
         let allowance = control.map_or(Ok(usize::MAX), |control| control.allowance(now + LEAD_TIME));
         let startable = free.min(allowance.unwrap_or(0)).saturating_mul(per_slot);
         if control.is_some_and(|control| control.is_breaker_open()) {

@@ -25,7 +25,7 @@ const MAX_PASSING: Duration = Duration::from_millis(250);
 /// A partition passes its turn if it holds at least this many more permits than another.
 const MIN_LEAD: usize = 2;
 
-pub(in crate::worker) struct Turns {
+pub(in crate::worker) struct FairSemaphore {
     permits: Arc<Semaphore>,
     clock: Arc<dyn Clock>,
     /// `None` if all waiters share the semaphore's queue.
@@ -55,24 +55,30 @@ impl Queue {
 }
 
 /// Counts a permit as held by its partition. It is separate, because permits are merged for a shared claim.
-pub(in crate::worker) struct Turn(Option<Arc<Queue>>);
+pub(in crate::worker) struct PartitionShare(Option<Arc<Queue>>);
 
-impl Turn {
+impl PartitionShare {
     fn new(queue: Arc<Queue>) -> Self {
         queue.held.fetch_add(1, Relaxed);
         Self(Some(queue))
     }
 }
 
-impl Drop for Turn {
+impl Drop for PartitionShare {
     fn drop(&mut self) {
-        self.0.iter().for_each(|queue| _ = queue.held.fetch_sub(1, Relaxed));
+        if let Some(queue) = &self.0 {
+            queue.held.fetch_sub(1, Relaxed);
+        }
     }
 }
 
-pub(in crate::worker) type Granted = (Turn, OwnedSemaphorePermit);
+/// A permit of a [`FairSemaphore`].
+pub(in crate::worker) struct FairPermit {
+    pub(super) share: PartitionShare,
+    pub(super) permit: OwnedSemaphorePermit,
+}
 
-impl Turns {
+impl FairSemaphore {
     pub(in crate::worker) fn new(permits: Arc<Semaphore>, clock: Arc<dyn Clock>, by_partition: bool) -> Self {
         Self { permits, clock, queues: by_partition.then(Mutex::default) }
     }
@@ -98,24 +104,26 @@ impl Turns {
         } else {
             let busy = by_partition.iter().filter(|(id, queue)| id.is_from_broker() && queue.has_waiters());
             *stored_requests += 1;
-            LaneId::of_run(*stored_requests % busy.count().max(1) as u64)
+            LaneId::from_run(*stored_requests % busy.count().max(1) as u64)
         };
         Some(Arc::clone(by_partition.entry(id).or_default()))
     }
 
     /// Takes a permit if that overtakes nobody.
-    pub(super) fn try_acquire(&self, queue: Option<&Arc<Queue>>) -> Option<Granted> {
+    pub(super) fn try_acquire(&self, queue: Option<&Arc<Queue>>) -> Option<FairPermit> {
         if queue.is_some_and(|queue| queue.has_waiters()) {
             return None;
         }
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        Some((queue.cloned().map_or(Turn(None), Turn::new), permit))
+        let share = queue.cloned().map_or(PartitionShare(None), PartitionShare::new);
+        Some(FairPermit { share, permit })
     }
 
     /// Waits in `queue` for a permit. Returns `None` if the semaphore is closed.
-    pub(super) async fn acquire(&self, queue: Option<Arc<Queue>>) -> Option<Granted> {
+    pub(super) async fn acquire(&self, queue: Option<Arc<Queue>>) -> Option<FairPermit> {
         let Some(queue) = queue else {
-            return Some((Turn(None), Arc::clone(&self.permits).acquire_owned().await.ok()?));
+            let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+            return Some(FairPermit { share: PartitionShare(None), permit });
         };
         let first = queue.first.lock().await;
         let mut passing_end = None;
@@ -134,7 +142,7 @@ impl Turns {
             }
         };
         drop(first);
-        Some((Turn::new(queue), permit))
+        Some(FairPermit { share: PartitionShare::new(queue), permit })
     }
 
     fn leads_a_waiter(&self, queue: &Queue) -> bool {

@@ -1,11 +1,11 @@
-//! Decides where a message waits. If that place does not take it, the message stays in the worker.
+//! Decides where a message waits. If that location does not take it, the message stays in the worker.
 
 use crate::flow::Order;
 use crate::store::queued_entry::EntryKind;
 use crate::worker::intake::in_flight::InFlight;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::worker) enum Place {
+pub(in crate::worker) enum WaitLocation {
     /// It moves from its broker into the store, and is acknowledged.
     Handover,
     /// Its entry returns to the store, which blocks its key.
@@ -45,20 +45,20 @@ pub(in crate::worker) enum Origin {
     Queue { kind: EntryKind, waits_in_store: bool },
 }
 
-pub(in crate::worker) const fn choose(origin: Origin, cause: Cause, order: Order) -> Place {
+pub(in crate::worker) const fn choose(origin: Origin, cause: Cause, order: Order) -> WaitLocation {
     match (origin, cause, order) {
         // Pending dead letters must not use up the slots of the stored messages.
         (Origin::Queue { kind: EntryKind::Stored, .. }, Cause::DeadLetter { is_long: true }, _) => {
-            Place::Store
+            WaitLocation::Store
         }
-        (_, Cause::Fault | Cause::DeadLetter { .. } | Cause::LocalDuplicate, _) => Place::Worker,
-        (Origin::Queue { waits_in_store: true, .. }, ..) => Place::Store,
-        (Origin::Broker { may_hand_over: true }, Cause::Retry { .. }, _) => Place::Handover,
+        (_, Cause::Fault | Cause::DeadLetter { .. } | Cause::LocalDuplicate, _) => WaitLocation::Worker,
+        (Origin::Queue { waits_in_store: true, .. }, ..) => WaitLocation::Store,
+        (Origin::Broker { may_hand_over: true }, Cause::Retry { .. }, _) => WaitLocation::Handover,
         // A lane keeps its head, to preserve the order.
         (_, Cause::Retry { is_long: true } | Cause::RemoteDuplicate { is_long: true }, Order::Any) => {
-            Place::Requeue
+            WaitLocation::Requeue
         }
-        _ => Place::Worker,
+        _ => WaitLocation::Worker,
     }
 }
 

@@ -1,0 +1,69 @@
+//! The hooks through which the flow of a lane's head waits for the outcomes ahead of it.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use super::failure_streak::FailureStreak;
+use crate::claim::Failing;
+use crate::flow::claim::{Claimed, NoLease};
+use crate::flow::{AttemptError, Caller, Lease};
+use crate::message::delivery::Position;
+use crate::mode::Mode;
+use crate::worker::Shared;
+use crate::worker::processing::pipeline::Pipeline;
+
+/// How long a handler may run before the deferred commits ahead of it are confirmed without it.
+const CONFIRM_AFTER: Duration = Duration::from_millis(100);
+
+/// Connects the flow of the head, which is at `position`, to the rest of its lane.
+pub(super) struct LaneCaller<'a, 'b> {
+    pub(super) shared: &'a Shared,
+    pub(super) pipeline: &'a mut Pipeline<'b>,
+    pub(super) streak: &'a mut FailureStreak,
+    pub(super) mode: Mode,
+    pub(super) position: &'a Position,
+    /// Whether the attempt has delayed other keys of its partition.
+    pub(super) delays_others: &'a AtomicBool,
+    pub(super) later_claims: &'a mut [Claimed],
+}
+
+impl Caller for LaneCaller<'_, '_> {
+    async fn cancelled(&mut self) {
+        if self.shared.flow.defers_commits() && self.pipeline.is_accumulating() {
+            self.shared.flow.clock.sleep(CONFIRM_AFTER).await;
+        }
+        self.pipeline.write_until_failure().await;
+    }
+
+    fn confirms_later(&mut self) -> bool {
+        !self.pipeline.has_failed_write() && (self.pipeline.len() > 0 || self.next_lease().is_some())
+    }
+
+    fn next_lease(&mut self) -> Option<&mut Lease> {
+        let is_duplicate = |claimed: &Claimed| {
+            matches!(claimed, Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_)))
+        };
+        let next = self.later_claims.iter_mut().find(|claimed| !is_duplicate(claimed))?;
+        next.as_mut().ok()
+    }
+
+    async fn before_write(&mut self, failure: Option<&mut AttemptError>) -> bool {
+        if !self.mode.is_enforced() {
+            return true;
+        }
+        if matches!(failure, Some(AttemptError::Failed { .. } | AttemptError::Unavailable { .. }))
+            && self.delays_others.load(Relaxed)
+            && let Some(blocked) = &self.shared.blocked_partitions
+        {
+            blocked.record_failure(self.shared);
+        }
+        if let Some(AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, .. }) = failure
+        {
+            self.streak.record_failure(self.shared, self.position);
+            *delay =
+                requested_delay.unwrap_or_else(|| self.streak.cap_backoff(*delay, &self.shared.flow.policy));
+        }
+        self.pipeline.drain_to(0).await
+    }
+}
