@@ -27,19 +27,18 @@ pub(crate) mod reports;
 mod store_client;
 pub(crate) mod write;
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use self::admission::control;
 use self::claim::single_write;
+use self::execution::batch::searches::Searches;
 use self::execution::rebuild;
 use self::outcome::retries;
-use self::reports::rewind;
 use crate::clock::Clock;
 use crate::defaults::Defaults;
 use crate::handler::Recover;
 use crate::message::identify::Identifier;
-use crate::metric::Metric;
 use crate::mode::ModeSwitch;
 use crate::outbox::OutboxMonitor;
 use crate::policy::Policy;
@@ -50,11 +49,8 @@ use crate::store::tx_capacity::{TxCapacity, TxShare};
 pub(crate) use admission::window::{BatchSlot, Window};
 pub(crate) use claim::lease::{Lease, Write, placeholder_claim};
 pub(crate) use claim::renewal::Leases;
-pub(crate) use claim::takeovers::Takeovers;
 pub(crate) use claim::unclaimed::{dispose, reject, settle_duplicate};
 pub(crate) use execution::attempt::AttemptError;
-pub(crate) use execution::batch::searches::Searches;
-pub(crate) use execution::expiry::ExpiredRuns;
 pub(crate) use execution::isolation::IsolationPermit;
 pub(crate) use execution::start::Starter;
 pub(crate) use handle::{Caller, Handled, Signals, after_conflict, handle, identify};
@@ -62,9 +58,8 @@ pub(crate) use message::Message;
 pub(crate) use modes::{SHORT_TIMEOUT, count_missing_key, lease_without_key};
 pub(crate) use outcome::completion::Completion;
 pub(crate) use outcome::dead_letters::{Originals, Publisher, Routes};
-pub(crate) use outcome::deferral::Outage;
+pub(crate) use reports::Reports;
 pub use reports::observed::Observed;
-pub(crate) use reports::observed::Observer;
 pub(crate) use reports::span::Spans;
 pub use reports::unusable::UnusableMessages;
 pub(crate) use store_client::StoreClient;
@@ -73,65 +68,73 @@ pub(crate) use write::commit::CommitResult;
 /// The configuration and shared state of one handler's flow, built from [`Settings`](crate::Settings).
 #[derive(Debug)]
 pub(crate) struct Flow {
+    // Settings.
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) policy: Policy,
     pub(crate) defaults: &'static Defaults,
     pub(crate) mode: ModeSwitch,
     /// Whether rejected and parked messages are retried like other failures, instead of being dead-lettered.
     pub(crate) retry_rejected: bool,
+    /// Whether the messages come from the user's own loop, which reports no rebalances.
+    pub(crate) is_own_loop: bool,
+
+    // The identity of messages.
     pub(crate) identifier: Identifier,
     /// Identifies the messages that an adapter stores as jobs, in the same way as the adapter does.
-    pub(crate) intake_identifier: std::sync::OnceLock<Identifier>,
-    /// The store's queue that holds this flow's dead letters, and its jobs or redriven messages.
-    pub(crate) queue: QueueName,
+    pub(crate) intake_identifier: OnceLock<Identifier>,
     /// Detects a scope that receives messages from several origins, whose IDs could collide.
     pub(crate) origins: Tracker,
-    pub(crate) unusable: Arc<UnusableMessages>,
-    /// Set for a webhook in `wait` mode, whose failures no worker reports.
-    pub(crate) endpoint: std::sync::OnceLock<Arc<crate::store::local::endpoints::Endpoint>>,
+
+    pub(crate) reports: Reports,
+
+    // Messages that may have been handled before.
     /// `None` unless the adapter's broker retains handled messages.
     pub(crate) log: Option<Arc<dyn rebuild::Log>>,
     pub(crate) rebuilding: Option<Arc<rebuild::Rebuilding>>,
-    pub(crate) rewind: rewind::RewindWatch,
     pub(crate) recover: Option<Recover>,
+
+    // The store, and what is written to it.
     pub(crate) client: StoreClient,
     pub(crate) leases: Arc<Leases>,
-    pub(crate) takeovers: Takeovers,
-    pub(crate) observer: Observer,
+    /// The store's queue that holds this flow's dead letters, and its jobs or redriven messages.
+    pub(crate) queue: QueueName,
     pub(crate) dead_letters: Publisher,
     pub(crate) outbox: Option<Arc<OutboxMonitor>>,
-    pub(crate) spans: Spans,
+
+    // When a message may run.
     pub(crate) pause: control::PauseState,
     /// `None` unless a circuit breaker or a rate limit is set.
     pub(crate) control: Option<Arc<control::Control>>,
     /// `Some` if messages that must wait do so in the store.
     pub(crate) retries: Option<retries::DurableRetries>,
-    /// Whether the messages come from the user's own loop, which reports no rebalances.
-    pub(crate) is_own_loop: bool,
     pub(crate) schedule: Arc<retries::schedule::Schedule>,
-    pub(crate) outage: Outage,
+    pub(crate) batches: BatchState,
+    pub(crate) tx: TxState,
+}
+
+/// What a flow has learnt from the calls of its batch handler.
+#[derive(Debug, Default)]
+pub(crate) struct BatchState {
     pub(crate) searches: Searches,
     pub(crate) window: Window,
-    pub(crate) expired_runs: ExpiredRuns,
-    pub(crate) tx_share: TxShare,
+}
+
+/// The state of a handler that runs in transactions.
+#[derive(Debug, Default)]
+pub(crate) struct TxState {
+    /// This flow's share of the connections.
+    pub(crate) share: TxShare,
     /// Whether `shared_tx` is off, because a handler has ended a shared transaction.
     pub(crate) has_stopped_sharing: AtomicBool,
     /// The pool of the handler's transactions, once it has asked for a connection.
-    pub(crate) tx_capacity: std::sync::OnceLock<TxCapacity>,
+    pub(crate) capacity: OnceLock<TxCapacity>,
     /// `None` if every message gets an ordinary claim.
     pub(crate) single_write: Option<single_write::SingleWrite>,
-    /// Counts the runs of the handler.
-    pub(crate) runs: Metric,
-    /// The failed runs that no worker has added to its report yet.
-    pub(crate) unreported_failures: AtomicU64,
-    /// The number of messages that were dead-lettered because they had no attempt left.
-    pub(crate) exhausted_messages: AtomicU64,
-    pub(crate) handler_seconds: Metric,
 }
 
 impl Flow {
     pub(crate) fn defers_commits(&self) -> bool {
-        self.single_write.as_ref().is_some_and(single_write::SingleWrite::defers)
+        self.tx.single_write.as_ref().is_some_and(single_write::SingleWrite::defers)
     }
 
     /// Returns whether the next attempt must learn of an interrupted run, because `recover` or `OnUnknown::Park` is

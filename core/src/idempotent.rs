@@ -142,7 +142,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     #[doc(hidden)]
     #[must_use]
     pub fn unusable_messages(&self) -> Arc<crate::flow::UnusableMessages> {
-        Arc::clone(&self.flow.unusable)
+        Arc::clone(&self.flow.reports.unusable)
     }
 
     /// For `einmal-app`: returns the error of the latest attempt that has failed since the previous call.
@@ -162,7 +162,7 @@ impl<S: DedupStore, H> Idempotent<S, H> {
     /// Returns the counters of [`Observe`](crate::Mode::Observe) mode.
     #[must_use]
     pub fn observed(&self) -> Observed {
-        self.flow.observer.observed()
+        self.flow.reports.observer.observed()
     }
 }
 

@@ -11,10 +11,8 @@ use crate::flow::admission::control::{ControlSettings, PauseState};
 use crate::flow::claim::single_write::InboxMode;
 use crate::flow::execution::rebuild::{Log, Rebuilding};
 use crate::flow::outcome::retries::DurableRetries;
-use crate::flow::reports::rewind::RewindWatch;
 use crate::flow::{
-    ExpiredRuns, Flow, Leases, Observer, Originals, Outage, Publisher, Routes, Searches, Spans, StoreClient,
-    Takeovers, UnusableMessages, Window,
+    BatchState, Flow, Leases, Originals, Publisher, Reports, Routes, Spans, StoreClient, TxState,
 };
 use crate::handler::{Context, Failure, Recover, Recovered};
 use crate::logs::repeats::Repeats;
@@ -24,9 +22,7 @@ use crate::message::format::{Decoder, Format};
 use crate::message::id::Scope;
 use crate::message::identify::IdRule;
 use crate::message::identify::{Identifier, Identify, Tombstones};
-use crate::metric::Metric;
 use crate::mode::ModeSwitch;
-use crate::names;
 use crate::outbox::{Outbox, OutboxMonitor};
 use crate::policy::{OnLate, OnUnknown, Policy};
 use crate::store::DedupStore;
@@ -425,10 +421,9 @@ impl Settings {
         let next_warning_at = 0.into();
         Ok(Flow {
             schedule: crate::flow::outcome::retries::schedule::Schedule::new(Arc::clone(&clock)),
-            unusable: Arc::new(UnusableMessages::new(Arc::clone(&scope_label), Arc::clone(&clock))),
+            reports: Reports::new(&scope_label, &clock, self.spans),
             log: self.log,
             rebuilding: self.rebuilding,
-            rewind: RewindWatch::new(clock.wall()),
             clock: self.clock,
             policy: self.policy,
             defaults: self.defaults,
@@ -445,33 +440,19 @@ impl Settings {
                 has_warned_of_envelope: false.into(),
             },
             intake_identifier: Default::default(),
-            endpoint: Default::default(),
-            has_stopped_sharing: false.into(),
             queue,
             origins,
             recover: self.recover,
             leases: Leases::new(client.clone(), self.policy, recovers),
             client,
-            observer: Observer::new(&scope_label),
             dead_letters: Publisher::new(routes, self.originals),
             outbox,
-            spans: self.spans,
             pause,
             control,
-            tx_share: Default::default(),
-            tx_capacity: Default::default(),
+            tx: TxState::default(),
             retries: self.retries,
-            outage: Outage::default(),
-            searches: Searches::default(),
-            window: Window::default(),
-            expired_runs: ExpiredRuns::default(),
-            single_write: None,
-            runs: Metric::new(names::RUNS, &scope_label),
-            takeovers: Takeovers::default(),
-            unreported_failures: 0.into(),
-            exhausted_messages: 0.into(),
+            batches: BatchState::default(),
             is_own_loop: self.is_own_loop,
-            handler_seconds: Metric::new(names::HANDLER_SECONDS, &scope_label),
         })
     }
 }

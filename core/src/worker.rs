@@ -322,7 +322,7 @@ impl Worker {
         let by_partition = order_rule.orders_by_key();
         let fair = |permits| FairSemaphore::new(permits, Arc::clone(&flow.clock), by_partition);
         if by_partition {
-            flow.tx_share.divide_by_partition();
+            flow.tx.share.divide_by_partition();
         }
         let shared = Shared {
             batch,
@@ -393,7 +393,7 @@ impl Worker {
     /// Returns the counts of deliveries by result so far.
     #[must_use]
     pub fn summary(&self) -> Summary {
-        self.shared.counters.summary(self.shared.flow.observer.observed())
+        self.shared.counters.summary(self.shared.flow.reports.observer.observed())
     }
 
     /// Processes the deliveries of `source` until it ends or `shutdown` is cancelled. Call this only once.

@@ -156,6 +156,7 @@ async fn request_claims(
         });
     }
     let single_write = flow
+        .tx
         .single_write
         .as_ref()
         .filter(|_| mode.is_enforced() && subjects.iter().any(|subject| traceable(subject).is_some()));
@@ -273,7 +274,7 @@ fn new_lease(
 pub(super) fn granted(flow: &Flow, response: Result<ClaimAnswer, StoreError>) -> Result<Claim, NoLease> {
     Err(match response {
         Ok(ClaimAnswer::Acquired(claim)) => {
-            if flow.takeovers.record(&claim) {
+            if flow.reports.takeovers.record(&claim) {
                 metrics::counter!(names::TAKEN_OVER, "scope" => flow.client.scope_label.clone()).increment(1);
             }
             return Ok(claim);

@@ -38,7 +38,7 @@ const BYPASS_PERIOD: Duration = Duration::from_secs(5);
 pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
     match mode {
         Mode::Enforce => Some(flow.client.call_timeout()),
-        Mode::Observe if !flow.observer.is_store_bypassed(flow.clock.monotonic()) => {
+        Mode::Observe if !flow.reports.observer.is_store_bypassed(flow.clock.monotonic()) => {
             Some(flow.client.call_timeout().min(SHORT_TIMEOUT))
         }
         Mode::Observe | Mode::Off => None,
@@ -91,7 +91,7 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
         }
     };
     if mode == Mode::Observe && subject.message().is_none_or(Message::mark_observed) {
-        flow.observer.count(observation);
+        flow.reports.observer.count(observation);
     }
     match subject.key() {
         _ if observation == Observation::Run => claimed,
@@ -103,7 +103,7 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
 /// Counts work that runs without a usable key. `Enforce` would have rejected it.
 pub(crate) fn count_missing_key(flow: &Flow) {
     if flow.mode.get() == Mode::Observe {
-        flow.observer.count(Observation::Rejected);
+        flow.reports.observer.count(Observation::Rejected);
     }
 }
 
@@ -111,7 +111,7 @@ pub(crate) fn count_missing_key(flow: &Flow) {
 pub(super) fn needs_write(flow: &Flow, lease: &Lease) -> bool {
     let needs_write = lease.is_claimed() && store_timeout(flow, lease.mode).is_some();
     if lease.is_claimed() && !needs_write {
-        flow.observer.count(Observation::NotStored);
+        flow.reports.observer.count(Observation::NotStored);
     }
     needs_write
 }
@@ -130,7 +130,7 @@ pub(super) fn apply_to_write(
         Err(error) if !lease.is_enforced() => bypass_store(flow, &error),
         response => return response,
     }
-    flow.observer.count(Observation::NotStored);
+    flow.reports.observer.count(Observation::NotStored);
     Ok(SettleAnswer::Applied(Standing::Completed))
 }
 
@@ -143,7 +143,7 @@ pub(super) fn dispose_failure(flow: &Flow, lease: &Lease, attempt_error: Attempt
         AttemptError::Stopped(Unsettled::Cancelled) => return Disposition::Unsettled(Unsettled::Cancelled),
         AttemptError::Failed { failing, requested_delay, .. } => {
             if lease.is_claimed() {
-                flow.observer.count(if matches!(failing, Failing::Retry { .. }) {
+                flow.reports.observer.count(if matches!(failing, Failing::Retry { .. }) {
                     Observation::Failed
                 } else {
                     Observation::FailedPermanently
@@ -167,10 +167,10 @@ pub(super) fn dispose_failure(flow: &Flow, lease: &Lease, attempt_error: Attempt
 fn bypass_store(flow: &Flow, error: &StoreError) {
     let now = flow.clock.monotonic();
     if (error.kind() == StoreErrorKind::Unavailable || error.is_fatal())
-        && !flow.observer.is_store_bypassed(now)
+        && !flow.reports.observer.is_store_bypassed(now)
     {
         tracing::warn!(%error, "the store failed; messages run without it");
-        flow.observer.bypass_store(now.saturating_add(BYPASS_PERIOD));
+        flow.reports.observer.bypass_store(now.saturating_add(BYPASS_PERIOD));
     }
 }
 

@@ -50,7 +50,7 @@ impl ErasedIdempotent {
     /// For adapters that reject messages before they reach the handler.
     #[must_use]
     pub fn unusable_messages(&self) -> Arc<UnusableMessages> {
-        Arc::clone(&self.flow.unusable)
+        Arc::clone(&self.flow.reports.unusable)
     }
 
     /// Like [`Idempotent::process`](super::Idempotent::process).
@@ -88,8 +88,8 @@ pub(crate) fn checked_flow(
     let mut flow = settings.flow(store)?;
     handler.check(&flow.policy)?;
     warn_of_unused_batching(&flow, handler);
-    flow.single_write = SingleWrite::new(&flow, inbox_mode, handler)?;
-    if chosen_mode == Some(InboxMode::SingleWrite) && flow.single_write.is_none() {
+    flow.tx.single_write = SingleWrite::new(&flow, inbox_mode, handler)?;
+    if chosen_mode == Some(InboxMode::SingleWrite) && flow.tx.single_write.is_none() {
         tracing::warn!(
             target: "einmal::idempotent",
             scope = %flow.identifier.scope,

@@ -180,7 +180,7 @@ impl JobWorker {
     #[doc(hidden)]
     #[must_use]
     pub fn unusable_messages(&self) -> Arc<crate::flow::UnusableMessages> {
-        Arc::clone(&self.worker.flow().unusable)
+        Arc::clone(&self.worker.flow().reports.unusable)
     }
 
     /// For adapters: sets a function that restores the parts of a delivery that its entry can't hold.

@@ -16,7 +16,8 @@ use crate::store::local::endpoints::{Endpoint, EndpointReport, REPORTS};
 /// Reports the failures of a webhook in `wait` mode, in the same health cell as its unusable messages.
 pub fn monitor_webhook(idempotent: &ErasedIdempotent) {
     let flow = &idempotent.flow;
-    flow.endpoint
+    flow.reports
+        .endpoint
         .get_or_init(|| register(flow, flow.identifier.scope.clone(), "webhook in wait mode", false));
 }
 
@@ -42,7 +43,7 @@ fn register(flow: &Flow, scope: Scope, kind: &str, obeys_pause: bool) -> Arc<End
         issues: Vec::new(),
     };
     let store = Arc::clone(&flow.client.store);
-    let health = flow.unusable.health().clone();
+    let health = flow.reports.unusable.health().clone();
     Endpoint::register(identity, store, health, |error| Pattern::new(error).group)
 }
 

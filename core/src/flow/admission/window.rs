@@ -151,7 +151,7 @@ impl Window {
     /// Waits until a batch of a worker with this `concurrency` may start. This is cancel safe.
     pub(crate) async fn enter(flow: &Arc<Flow>, concurrency: usize) -> BatchSlot {
         let arrival = {
-            let mut state = flow.window.lock();
+            let mut state = flow.batches.window.lock();
             state.check_queue(flow, flow.clock.monotonic());
             (state.concurrency, state.last_number) = (concurrency, state.last_number + 1);
             state.last_number
@@ -230,7 +230,8 @@ pub(crate) struct BatchSlot {
 impl BatchSlot {
     /// Waits until the window has room, but at least until `earliest`. Younger batches can pass only before that time.
     pub(in crate::flow) async fn wait(&mut self, earliest: Duration) {
-        let Flow { window, clock, client, .. } = &*self.flow;
+        let Flow { batches, clock, client, .. } = &*self.flow;
+        let window = &batches.window;
         {
             let mut state = window.lock();
             state.waiting.insert(self.arrival, earliest);
@@ -262,22 +263,22 @@ impl BatchSlot {
     /// Records the start of a call that is no repetition. Several would look like one slow call, so the batch stops
     /// counting at the second, unless calls are scarce.
     pub(in crate::flow) fn record_call(&mut self) {
-        let mut state = self.flow.window.lock();
+        let mut state = self.flow.batches.window.lock();
         if !std::mem::replace(&mut self.has_called, true) {
             // Its waits for flow control and for its claim say nothing about the handler.
             state.running.insert(self.start, (self.flow.clock.monotonic(), true));
         } else if !state.is_shrunk && state.running.remove(&self.start).is_some() {
-            self.flow.window.changed.notify_waiters();
+            self.flow.batches.window.changed.notify_waiters();
         }
     }
 }
 
 impl Drop for BatchSlot {
     fn drop(&mut self) {
-        let mut state = self.flow.window.lock();
+        let mut state = self.flow.batches.window.lock();
         if let Some((began, true)) = state.running.remove(&self.start) {
             state.record_time(self.start, self.flow.clock.monotonic().saturating_sub(began));
         }
-        self.flow.window.changed.notify_waiters();
+        self.flow.batches.window.changed.notify_waiters();
     }
 }

@@ -90,14 +90,14 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
 /// Settles `message` as a duplicate of the durable `outcome`.
 pub(crate) fn settle_duplicate(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
     trace_duplicate(flow, message, outcome.attempt);
-    flow.unusable.record_usable();
-    flow.rewind.record_duplicate(flow, &message.delivery, outcome.at);
+    flow.reports.unusable.record_usable();
+    flow.reports.rewind.record_duplicate(flow, &message.delivery, outcome.at);
     Settled::Duplicate(outcome)
 }
 
 fn trace_duplicate(flow: &Flow, message: &Message, answered_by_attempt: u32) {
     if let Some(key) = message.key() {
-        let span = flow.spans.duplicate(key, &message.delivery, answered_by_attempt);
+        let span = flow.reports.spans.duplicate(key, &message.delivery, answered_by_attempt);
         span.in_scope(|| tracing::debug!("duplicate; the stored outcome is replayed"));
     }
 }
@@ -125,6 +125,6 @@ async fn dispose_without_key(flow: &Flow, message: &Message) -> Disposition {
 /// Counts `message` once, even if publishing its dead letter is retried.
 fn record_unusable(flow: &Flow, message: &Message, cause: &str) {
     if message.mark_observed() {
-        flow.unusable.record(cause);
+        flow.reports.unusable.record(cause);
     }
 }

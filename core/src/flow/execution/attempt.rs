@@ -192,13 +192,13 @@ pub(in crate::flow) async fn run(
     let mut gate = Gate::new(starter, flow, lease);
     (gate.reservation, gate.partition) = (reservation, partition);
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
-    let span = flow.spans.attempt(claim, delivery);
+    let span = flow.reports.spans.attempt(claim, delivery);
     let began = flow.clock.monotonic();
     let timer = AttemptTimer::new(&*flow.clock, time_limit, began)
         .reporting_to(&flow.client.activity)
         .with_slot(slot, &gate);
     let run = Caught::new(handler.run_within(context.clone(), claim, &timer)).instrument(span.clone());
-    flow.runs.add(1);
+    flow.reports.runs.add(1);
     let mut run_result = tokio::select! {
         biased;
         run_result = timer.run(suppress_if(lease.is_rebuilding, run)) => run_result,
@@ -215,14 +215,14 @@ pub(in crate::flow) async fn run(
     let has_returned = matches!(run_result, Some(Ok(_)));
     lease.held.journal.overrule(&mut run_result);
     let slot = timer.into_slot();
-    flow.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
-    flow.spans.record_run(std::slice::from_ref(&span), run_result.as_ref());
+    flow.reports.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
+    flow.reports.spans.record_run(std::slice::from_ref(&span), run_result.as_ref());
     let _in_span = span.enter();
     let attempt_error = match run_result {
         Some(Ok(Ok(mut effect))) => {
             std::mem::forget(abort_guard);
             if let Some(tx) = &mut effect.commit {
-                tx.guards().spans = flow.spans.until_commit(std::slice::from_ref(&span));
+                tx.guards().spans = flow.reports.spans.until_commit(std::slice::from_ref(&span));
             }
             return Ok((effect.holding(slot), context));
         }
@@ -320,7 +320,7 @@ pub(in crate::flow) fn classify_failure(flow: &Flow, lease: &Lease, mut failure:
     drop_caught(failure.source);
     let reason = match failure.kind {
         FailureKind::Ignore => {
-            flow.unusable.record_skip(cause.as_deref());
+            flow.reports.unusable.record_skip(cause.as_deref());
             return AttemptError::Ignored;
         }
         FailureKind::Postpone(delay) => {
@@ -330,7 +330,7 @@ pub(in crate::flow) fn classify_failure(flow: &Flow, lease: &Lease, mut failure:
         FailureKind::Snooze(delay) => return deferral::snooze(flow, lease, delay, error),
         kind @ (FailureKind::Unavailable | FailureKind::Unsupported) => {
             const EVENT: &str = "the message can't be handled yet, and waits without using up attempts";
-            if flow.outage.may_warn(flow.clock.monotonic()) {
+            if flow.reports.outage.may_warn(flow.clock.monotonic()) {
                 tracing::warn!(key, cause, "{EVENT}");
             } else {
                 tracing::debug!(key, cause, "{EVENT}");
@@ -344,7 +344,7 @@ pub(in crate::flow) fn classify_failure(flow: &Flow, lease: &Lease, mut failure:
         FailureKind::Reject(reason) if reason == CANCELLED => FailReason::Rejected(reason),
         FailureKind::Reject(reason) => {
             tracing::warn!(key, cause, reason = ?reason, "the handler rejected the message");
-            flow.unusable.record_rejection(&reason);
+            flow.reports.unusable.record_rejection(&reason);
             lease.rejection.get_or_init(|| truncate_reason(reason.clone()).into());
             FailReason::Rejected(reason)
         }

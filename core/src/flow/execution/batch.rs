@@ -150,8 +150,8 @@ pub(in crate::flow) fn record_success<'a>(
     began: Duration,
     is_repeat: bool,
 ) {
-    let has_recovered = flow.searches.forget_refusals(keys);
-    flow.window.record_success(flow, began, has_recovered || is_repeat);
+    let has_recovered = flow.batches.searches.forget_refusals(keys);
+    flow.batches.window.record_success(flow, began, has_recovered || is_repeat);
 }
 
 fn has_succeeded(lease: &Lease) -> bool {
@@ -201,8 +201,8 @@ pub(crate) async fn run(
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         batch_slot.iter_mut().filter(|_| repeats == 0).for_each(|batch_slot| batch_slot.record_call());
         // A lone message must be able to wait in place too, or the batches that have waited would always pass it.
-        let min_len = if batch_slot.is_some() && !is_half && flow.window.is_shrunk() { 1 } else { 2 };
-        if batch.len() < min_len || flow.has_stopped_sharing.load(Ordering::Relaxed) {
+        let min_len = if batch_slot.is_some() && !is_half && flow.batches.window.is_shrunk() { 1 } else { 2 };
+        if batch.len() < min_len || flow.tx.has_stopped_sharing.load(Ordering::Relaxed) {
             if let Some(first) = members.first_mut() {
                 first.set_role(if is_half { BatchRole::Isolated } else { BatchRole::Single });
             }
@@ -254,7 +254,7 @@ pub(crate) async fn run(
                 const EVENT: &str = "a dependency is unavailable for a batch, which is retried in halves";
                 if snooze.is_some() {
                     tracing::debug!(%scope, messages, "a batch has snoozed again, and is retried in halves");
-                } else if flow.outage.may_warn(now) {
+                } else if flow.reports.outage.may_warn(now) {
                     tracing::warn!(%scope, messages, cause, "{EVENT}");
                 } else {
                     tracing::debug!(%scope, messages, cause, "{EVENT}");
@@ -418,7 +418,7 @@ async fn run_handler(
     began: &mut Duration,
 ) -> BatchEnd {
     let single_write =
-        flow.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
+        flow.tx.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
     let has_savepoints = single_write.is_none_or(SingleWrite::next_batch_needs_savepoints);
     let mut contexts = Vec::with_capacity(batch.len());
     let mut spans = Vec::with_capacity(batch.len());
@@ -436,7 +436,7 @@ async fn run_handler(
         let lease = &*lease;
         head.get_or_insert((lease, member.starter));
         contexts.push(lease.context(flow, &member.message.delivery));
-        spans.push(flow.spans.attempt(lease.claim(), &member.message.delivery));
+        spans.push(flow.reports.spans.attempt(lease.claim(), &member.message.delivery));
         span.follows_from(spans.last().and_then(Span::id));
         // The provisional claims of one lookup can only be lost together, so one of them can wait for the others.
         if last_stop.replace(member.stop) != Some(member.stop) || !lease.is_provisional() {
@@ -490,17 +490,17 @@ async fn run_handler(
         return BatchEnd::HeldBack;
     }
     let hint = if run_result.is_none() { time_limit_hint(timer.slot()) } else { "" };
-    flow.handler_seconds.record(clock.monotonic().saturating_sub(*began));
+    flow.reports.handler_seconds.record(clock.monotonic().saturating_sub(*began));
     let ran = if let Some(Ok(Ok(effects))) = &run_result { effects.results.len() } else { contexts.len() };
-    flow.runs.add(ran as u64);
+    flow.reports.runs.add(ran as u64);
     if let Some(Ok(Ok(effects))) = &mut run_result {
         apply_step_faults(effects, &contexts);
     }
     if let Some(Ok(Ok(Effects { tx: Some(tx), .. }))) = &mut run_result {
-        let spans = flow.spans.until_commit(spans.get(..ran).unwrap_or_default());
+        let spans = flow.reports.spans.until_commit(spans.get(..ran).unwrap_or_default());
         *tx.guards() = TxGuards { slot: timer.into_slot(), spans };
     }
-    flow.spans.record_run(&spans, run_result.as_ref());
+    flow.reports.spans.record_run(&spans, run_result.as_ref());
     match run_result {
         Some(Ok(Ok(Effects { ended_by_handler: Some(affected), .. }))) => {
             ended_tx::stop_sharing(flow, contexts.get(affected).unwrap_or_default());

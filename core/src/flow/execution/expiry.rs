@@ -110,7 +110,7 @@ pub(in crate::flow) fn check_start(flow: &Flow, contexts: &[Context]) -> Result<
             return Err(Hold::Expired);
         }
         if context.mark_expired() {
-            flow.expired_runs.record(flow, context, now.since(at));
+            flow.reports.expired_runs.record(flow, context, now.since(at));
         }
     }
     Ok(())

@@ -132,7 +132,7 @@ async fn call_recover(
     let claim = lease.claim();
     let context = lease.context(flow, delivery);
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
-    let span = flow.spans.attempt(claim, delivery);
+    let span = flow.reports.spans.attempt(claim, delivery);
     let recovery = Caught::new(recover.call(context.clone())).instrument(span.clone());
     let recovery = suppress_if(lease.is_rebuilding, recovery);
     let mut response = tokio::select! {

@@ -86,7 +86,7 @@ impl<'a> Gate<'a> {
     ) -> Result<Option<TxSlot>, Hold> {
         let first = contexts.first().filter(|_| handler.uses_transactions());
         self.partition = first.and_then(|first| {
-            self.flow.tx_share.partition(first.delivery().position(), self.lease.is_queued())
+            self.flow.tx.share.partition(first.delivery().position(), self.lease.is_queued())
         });
         // If a router's selector panics, it does so again in the run, where that is reported.
         let capacity = || caught(|| handler.tx_capacity(contexts.first()?))?;
@@ -110,15 +110,15 @@ impl<'a> Gate<'a> {
 
     /// Returns whether the commit that frees a slot may begin this run's transaction. Nothing must be left to wait for.
     fn may_begin_ahead(&self) -> bool {
-        self.flow.single_write.as_ref().is_some_and(|state| state.begins_ahead)
+        self.flow.tx.single_write.as_ref().is_some_and(|state| state.begins_ahead)
             && self.lease.held.series().is_some_and(|series| series.last_deferred().is_none())
             && self.flow.control.as_ref().is_none_or(|control| control.rate_interval().is_none())
     }
 
     fn request_slot(&self, capacity: &TxCapacity) -> TxSlot {
         self.flow.schedule.connections.get_or_init(|| capacity.max_per_consumer());
-        self.flow.tx_capacity.get_or_init(|| capacity.clone());
-        capacity.request(&self.flow.tx_share, self.partition)
+        self.flow.tx.capacity.get_or_init(|| capacity.clone());
+        capacity.request(&self.flow.tx.share, self.partition)
     }
 
     /// Tells the rate limit that the handler did not start after all.

@@ -216,7 +216,7 @@ pub(in crate::flow) async fn publish_unclaimed(
 
 /// Sends `dead_letter` along `route`, with its span, log line and metric.
 async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<(), Unsettled> {
-    let span = flow.spans.dead_letter(&flow.identifier.scope, dead_letter.key.as_ref(), &dead_letter);
+    let span = flow.reports.spans.dead_letter(&flow.identifier.scope, dead_letter.key.as_ref(), &dead_letter);
     let key = dead_letter.key.as_ref().map(ToString::to_string);
     let position = dead_letter.delivery.position().clone();
     let scope = flow.client.scope_label.clone();
@@ -252,7 +252,7 @@ async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<
     tracing::error!(key, %position, attempts, reason, "dead letter published");
     metrics::counter!(names::DEAD_LETTERED, "scope" => scope, "reason" => reason).increment(1);
     if reason == FailReason::Attempts.code() {
-        flow.exhausted_messages.fetch_add(1, Ordering::Relaxed);
+        flow.reports.exhausted_messages.fetch_add(1, Ordering::Relaxed);
     }
     Ok(())
 }

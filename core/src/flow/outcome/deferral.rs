@@ -87,7 +87,8 @@ pub(in crate::flow) fn unavailable(
     }
     let delay = jittered(&*flow.clock, age.min(MAX_DELAY), 0.5..1.0).max(MIN_DELAY);
     let error = error.as_ref().map(ErrorChain::shortened);
-    flow.outage
+    flow.reports
+        .outage
         .record(flow.clock.monotonic() + delay + REPORT_MARGIN, error.as_deref().unwrap_or("not given"));
     if is_local {
         decline(flow, lease, delay);
@@ -117,7 +118,7 @@ pub(in crate::flow) fn snooze(
     if left.is_zero() {
         return too_old(flow, claim, "snoozed for longer than `max_age`", error);
     }
-    let delay = if flow.window.is_in_use() && flow.searches.were_all_refused([&claim.key]) {
+    let delay = if flow.batches.window.is_in_use() && flow.batches.searches.were_all_refused([&claim.key]) {
         // With equal delays, each search would begin with the same messages, and a limit would refuse the same ones.
         delay.saturating_add(jittered(&*flow.clock, delay.min(MIN_DELAY), 0.0..1.0))
     } else {

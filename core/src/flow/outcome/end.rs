@@ -26,7 +26,7 @@ pub(in crate::flow) enum AttemptEnd<'a> {
 impl AttemptEnd<'_> {
     /// A permanent failure is left out, because its dead letter reports it.
     pub(in crate::flow) fn record_for_endpoint(&self, flow: &Flow, message: &Message) {
-        let Some((endpoint, key)) = flow.endpoint.get().zip(message.key()) else { return };
+        let Some((endpoint, key)) = flow.reports.endpoint.get().zip(message.key()) else { return };
         let error = match self {
             Self::Succeeded => return endpoint.record_success(key),
             Self::Failed(lease, _) if !lease.has_started() => return,
@@ -53,11 +53,12 @@ impl AttemptEnd<'_> {
             Self::Succeeded => batch::record_success(flow, [key], began, false),
             Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {
                 if let AttemptError::Postponed(delay) = error {
-                    let is_again = is_half || flow.searches.were_all_refused([key]);
-                    flow.window
+                    let is_again = is_half || flow.batches.searches.were_all_refused([key]);
+                    flow.batches
+                        .window
                         .record_snooze(flow, Snooze { began, delay: *delay, is_again, has_one_key: true });
                 }
-                flow.searches.record_refusal(key);
+                flow.batches.searches.record_refusal(key);
             }
             Self::Failed(..) => {}
         }
@@ -66,15 +67,15 @@ impl AttemptEnd<'_> {
     pub(in crate::flow) fn record(self, flow: &Flow) {
         match self {
             Self::Succeeded => {
-                flow.unusable.record_usable();
-                flow.searches.record_success();
+                flow.reports.unusable.record_usable();
+                flow.batches.searches.record_success();
                 flow.control.iter().for_each(|control| control.record_success(flow));
             }
             // The message ended without a run, for example because it is late.
             Self::Failed(lease, _) if !lease.has_started() => {}
             Self::Failed(lease, attempt_error) => {
                 if matches!(attempt_error, AttemptError::Failed { .. } | AttemptError::Unavailable { .. }) {
-                    flow.unreported_failures.fetch_add(1, Ordering::Relaxed);
+                    flow.reports.unreported_failures.fetch_add(1, Ordering::Relaxed);
                 }
                 flow.control.iter().for_each(|control| control.record_error(lease, attempt_error));
             }

@@ -20,7 +20,7 @@ const FIX: &str =
 /// after the shared transaction had ended.
 pub(in crate::flow) fn stop_sharing(flow: &Flow, affected: &[Context]) {
     let scope = &flow.identifier.scope;
-    if !flow.has_stopped_sharing.swap(true, Ordering::Relaxed) {
+    if !flow.tx.has_stopped_sharing.swap(true, Ordering::Relaxed) {
         tracing::warn!(%scope, "a handler has ended a shared transaction, so `shared_tx` is off until the next start: {FIX}");
     }
     if !affected.is_empty() {

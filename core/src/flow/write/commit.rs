@@ -63,7 +63,7 @@ pub(in crate::flow) async fn commit(
         Ok(CommitResult::Conflict) => count_conflict(flow),
         Err(unsettled) => {
             let error_type = if refusal(unsettled).is_some() { "commit_refused" } else { "store" };
-            spans.iter().for_each(|span| flow.spans.record_error(span, error_type));
+            spans.iter().for_each(|span| flow.reports.spans.record_error(span, error_type));
         }
     }
     result
@@ -101,7 +101,10 @@ async fn send(
                 let next = key.is_some().then_some(Begin { keys, time_limit, may_defer, after: None });
                 match tx.commit_outcomes(Finish { completed, unused, is_deferred, next }).await? {
                     Finished::Committed(next_tx) => {
-                        flow.single_write.iter().for_each(|state| state.commits.add(completed.len() as u64));
+                        flow.tx
+                            .single_write
+                            .iter()
+                            .for_each(|state| state.commits.add(completed.len() as u64));
                         begun = next_tx;
                         true
                     }
@@ -158,7 +161,7 @@ async fn send(
 }
 
 fn may_start_ahead(flow: &Flow, first: &Lease, next: &Lease, slot: Option<&TxSlot>) -> bool {
-    match flow.single_write.as_ref().filter(|_| first.is_provisional()) {
+    match flow.tx.single_write.as_ref().filter(|_| first.is_provisional()) {
         // The lane would keep its connection from the handlers that are waiting for one.
         Some(state) => state.begins_ahead && next.is_provisional() && !slot.is_some_and(TxSlot::has_waiters),
         None => next.must_announce() && next.runs_concurrently(),

@@ -133,7 +133,7 @@ impl OperatorAgent<'_> {
             && (is_old(retries.counts.ready_oldest_seconds) || overdue > running)
             && retries.waiting_for(Reason::Handler).0 > 0
             // More concurrency does not help a throttled batch handler.
-            && !flow.window.is_shrunk();
+            && !flow.batches.window.is_shrunk();
         let remedy = match flow.control.as_ref().and_then(|control| control.rate_interval()) {
             Some(_) => "raise `rate_limit` or `concurrency`",
             None => "raise `concurrency`, and the pool size of an inbox, so that more keys run concurrently",

@@ -41,7 +41,7 @@ impl Status {
         (report.in_flight, report.waiting) = (summary.in_flight, budget.usage().2 as u64);
         report.oldest_seconds = budget.oldest().map(|(since, _)| now.saturating_sub(since).as_secs_f64());
         (report.done, report.duplicates) = (summary.ran_ok, summary.duplicate);
-        report.failed_attempts += flow.unreported_failures.swap(0, Ordering::Relaxed);
+        report.failed_attempts += flow.reports.unreported_failures.swap(0, Ordering::Relaxed);
         report.dead_lettered = summary.ran_failed
             + summary.parked
             + summary.conflict

@@ -9,7 +9,7 @@ use crate::worker::Shared;
 /// Updates the health issues and gauges. Returns whether any of these causes holds back deliveries.
 pub(in crate::worker) fn update(shared: &Shared) -> bool {
     let Shared { flow, health, .. } = shared;
-    let outage = flow.outage.last_error(flow.clock.monotonic()).map(|error| {
+    let outage = flow.reports.outage.last_error(flow.clock.monotonic()).map(|error| {
         format!("a dependency is unavailable, and messages wait for it without using up attempts: {error}")
     });
     let has_outage = outage.is_some();

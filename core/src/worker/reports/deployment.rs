@@ -158,7 +158,7 @@ impl Deployment {
     pub fn observe_own_position(&self, consumer: &str) {
         let Some((shared, runtime)) = self.worker().zip(self.runtime.as_ref()) else { return };
         let store = store_of(&shared);
-        let has_received = shared.counters.summary(shared.flow.observer.observed()).received > 0;
+        let has_received = shared.counters.summary(shared.flow.reports.observer.observed()).received > 0;
         if has_received
             || !shared.flow.mode.get().is_enforced()
             || !store.capabilities().durable

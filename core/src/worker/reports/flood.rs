@@ -40,7 +40,7 @@ impl<'a> FloodWatch<'a> {
         let Shared { flow, counters, health, .. } = self.shared;
         let now = Totals {
             at: flow.clock.monotonic(),
-            exhausted: flow.exhausted_messages.load(Ordering::Relaxed),
+            exhausted: flow.reports.exhausted_messages.load(Ordering::Relaxed),
             succeeded: counters.summary(Default::default()).ran_ok,
         };
         self.samples.retain(|totals| now.at <= totals.at + PERIOD);

@@ -73,8 +73,8 @@ impl FullPool {
         let is_reported = flow.client.store.health().issue(IssueKind::ConnectionPool).is_reported();
         let is_new_silence = !std::mem::replace(&mut self.store_reports_silence, is_reported) && is_reported;
         let earlier = std::mem::take(&mut self.first_seen);
-        let Some(pool) = flow.tx_capacity.get() else { return };
-        let Some(usage) = pool.usage(&flow.tx_share) else { return };
+        let Some(pool) = flow.tx.capacity.get() else { return };
+        let Some(usage) = pool.usage(&flow.tx.share) else { return };
         let first_seen = |ticket: &u64| (*ticket, earlier.get(ticket).copied().unwrap_or(now));
         self.first_seen = usage.holders.iter().map(first_seen).collect();
         let slow = self.first_seen.iter().filter(|(_, since)| now >= **since + SLOW_AFTER);
@@ -96,7 +96,7 @@ impl FullPool {
 }
 
 fn oldest_run(flow: &Flow, now: Duration) -> Option<String> {
-    flow.tx_capacity.get()?.describe_oldest_run(now)
+    flow.tx.capacity.get()?.describe_oldest_run(now)
 }
 
 /// Returns the end of a reason about a full pool. A larger pool is no remedy, because handlers that hang fill any pool.

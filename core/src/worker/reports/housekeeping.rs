@@ -37,10 +37,10 @@ pub(in crate::worker) async fn run_housekeeping(shared: &Shared) {
         watchdog.check();
         flood.check();
         shared.flow.origins.update_health(&shared.health);
-        shared.flow.unusable.update_health(&shared.health);
-        shared.flow.expired_runs.update_health(&shared.flow, &shared.health);
-        let runs = shared.counters.summary(shared.flow.observer.observed()).ran_ok;
-        shared.flow.rewind.update_health(&shared.flow, runs, &shared.health);
+        shared.flow.reports.unusable.update_health(&shared.health);
+        shared.flow.reports.expired_runs.update_health(&shared.flow, &shared.health);
+        let runs = shared.counters.summary(shared.flow.reports.observer.observed()).ran_ok;
+        shared.flow.reports.rewind.update_health(&shared.flow, runs, &shared.health);
         gauges.update();
     }
 }

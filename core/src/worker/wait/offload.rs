@@ -26,7 +26,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Returns for how long a batch may run until the deliveries behind it are offloaded. They return in pieces, which would
 /// break up the next batches, so a batch handler's ordinary calls don't count, however slow they are.
 pub(in crate::worker) fn offload_delay(shared: &Shared) -> Duration {
-    OFFLOAD_AFTER + if shared.has_batch_handler() { shared.flow.window.batch_time() } else { Duration::ZERO }
+    OFFLOAD_AFTER
+        + if shared.has_batch_handler() { shared.flow.batches.window.batch_time() } else { Duration::ZERO }
 }
 
 /// What is needed to restore an offloaded delivery.

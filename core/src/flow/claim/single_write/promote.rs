@@ -32,7 +32,7 @@ pub(in crate::flow) async fn one(flow: &Flow, lease: Lease, purpose: Purpose) ->
 /// Returns one result for each lease. The keys stay locked in this process meanwhile, so that no local duplicate
 /// gets ahead.
 pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: Purpose) -> Vec<Claimed> {
-    let Some(state) = &flow.single_write else { return Vec::new() };
+    let Some(state) = &flow.tx.single_write else { return Vec::new() };
     let (started, group) = match purpose {
         Purpose::RunBatch(order) => (true, order.group()),
         Purpose::Run | Purpose::StoreFailure => (false, None),

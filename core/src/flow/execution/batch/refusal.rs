@@ -58,11 +58,13 @@ impl Refusal {
         let waits_for = |one: &Message, next| self.order == Order::Strict && one.shares_ordering_key(next);
         let runs = batch.chunk_by(|one, next| waits_for(one.message, next.message));
         let has_one_key = runs.clone().count() == 1;
-        let were_refused = flow.searches.were_all_refused(runs.filter_map(|run| run.first()?.message.key()));
-        first.message.key().filter(|_| has_one_key).inspect(|key| flow.searches.record_refusal(key));
+        let were_refused =
+            flow.batches.searches.were_all_refused(runs.filter_map(|run| run.first()?.message.key()));
+        first.message.key().filter(|_| has_one_key).inspect(|key| flow.batches.searches.record_refusal(key));
         let call_time = now.saturating_sub(self.began);
-        let is_costly = self.snooze.is_some() && !flow.window.blames_keys(now);
-        let may_search = || flow.searches.allows(self.search, now, call_time, were_refused, is_costly);
+        let is_costly = self.snooze.is_some() && !flow.batches.window.blames_keys(now);
+        let may_search =
+            || flow.batches.searches.allows(self.search, now, call_time, were_refused, is_costly);
         let Some(delay) = self.snooze.map(|delay| delay.max(MIN_SNOOZE)) else {
             return if batch.len() > 1 && may_search() { Next::Bisect } else { Next::Wait };
         };
@@ -70,7 +72,7 @@ impl Refusal {
         let age = || leases().map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default();
         let is_again = self.is_half || self.repeats > 0 || were_refused;
         let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
-        let may_be_throttled = batch_slot.is_some() && flow.window.record_snooze(flow, snooze);
+        let may_be_throttled = batch_slot.is_some() && flow.batches.window.record_snooze(flow, snooze);
         // Bisecting at half of `max_age` leaves the healthy messages time to succeed by themselves.
         let is_too_old = || batch.len() > 1 && age() >= flow.policy.max_age() / 2;
         // With `recover`, a crash during a wait in place would look like one in the handler.

@@ -24,7 +24,7 @@ pub(super) async fn record_results(
         let Ok(lease) = member.claimed else { continue };
         lease.admission.spend();
         if let Err(failure) = &result {
-            flow.spans.record_failure(&span, failure);
+            flow.reports.spans.record_failure(&span, failure);
         }
         if is_rolled_back || result.is_err() {
             context.abort();

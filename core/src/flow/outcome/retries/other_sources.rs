@@ -23,7 +23,7 @@ pub(in crate::flow) fn check(flow: &Flow, lease: &Lease) -> Option<AttemptError>
     }
     let now = flow.clock.monotonic();
     let (key, position, _) = lease.log_fields();
-    if flow.outage.may_warn(now) {
+    if flow.reports.outage.may_warn(now) {
         tracing::warn!(
             %key,
             position,

@@ -26,9 +26,9 @@ const MAX_DELAY: Duration = Duration::from_millis(100);
 /// would only wait too.
 fn max_delay(shared: &Shared, batch_size: usize) -> Duration {
     let flow = &shared.flow;
-    let lacks_connections = || flow.tx_capacity.get().is_some_and(|pool| pool.is_awaited_by(&flow.tx_share));
-    if shared.budget.usage().0 >= batch_size && (lacks_connections() || flow.window.is_shrunk()) {
-        flow.window.batch_time().max(MAX_DELAY)
+    let lacks_connections = || flow.tx.capacity.get().is_some_and(|pool| pool.is_awaited_by(&flow.tx.share));
+    if shared.budget.usage().0 >= batch_size && (lacks_connections() || flow.batches.window.is_shrunk()) {
+        flow.batches.window.batch_time().max(MAX_DELAY)
     } else {
         MAX_DELAY
     }
@@ -147,7 +147,7 @@ impl ReadyKeys for Batches {
 
     fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
         let max_delay = max_delay(&keys.shared, self.max);
-        let has_room = keys.shared.flow.window.has_room(now);
+        let has_room = keys.shared.flow.batches.window.has_room(now);
         let start = |(id, partition): (&PartitionId, &mut Partition)| {
             let is_granted = partition.slot_request == SlotRequest::Granted;
             if is_granted {

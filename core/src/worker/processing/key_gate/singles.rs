@@ -108,13 +108,13 @@ impl Singles {
     fn can_claim_later(&self, keys: &Keys, now: Duration) -> bool {
         let Shared { flow, handler, .. } = &*keys.shared;
         let partitions = self.granted.iter().map(|&(key, _)| {
-            flow.tx_share.partition(keys.head(key)?.message.delivery.position(), /* is_stored */ false)
+            flow.tx.share.partition(keys.head(key)?.message.delivery.position(), /* is_stored */ false)
         });
         // Keys beyond the allowance would go to their own lanes, and be claimed one by one.
         let admits_more = |allowance| self.granted.len() < allowance;
         // Middleware and `prepare` run before the wait for a connection.
         handler.begins_immediately()
-            && flow.tx_capacity.get().is_some_and(|capacity| capacity.are_backlogged(partitions))
+            && flow.tx.capacity.get().is_some_and(|capacity| capacity.are_backlogged(partitions))
             && flow.control.as_ref().is_none_or(|control| control.allowance(now).is_ok_and(admits_more))
     }
 

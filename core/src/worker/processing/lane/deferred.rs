@@ -86,7 +86,7 @@ impl Lane<'_> {
     /// Returns whether the key of this lane goes back to the gate after its wait, because a single-key batch would
     /// waste a throttled call.
     pub(super) fn rejoins_batches(&mut self) -> bool {
-        self.shared.flow.window.is_shrunk() && self.count_rejoin()
+        self.shared.flow.batches.window.is_shrunk() && self.count_rejoin()
     }
 
     /// Returns `false` if the head has gone back to the gate too often.

@@ -65,7 +65,7 @@ impl Lane<'_> {
     /// Requests the offloaded deliveries of the next batch, and waits for the head.
     async fn load(&mut self) -> Stage {
         let clock = &*self.shared.flow.clock;
-        let is_throttled = self.shared.flow.window.is_shrunk();
+        let is_throttled = self.shared.flow.batches.window.is_shrunk();
         // A head that is retried will probably block the lane again.
         let is_retry = self.deliveries.front().ok_or(HeadChanged)?.is_retry();
         let count = if is_retry && !is_throttled { 1 } else { self.batch_size.current() };

@@ -32,7 +32,7 @@ pub(in crate::worker) async fn release_stored(
     let flow = &shared.flow;
     let mut records = Vec::new();
     for (item, claimed) in items.iter_mut().zip(claims) {
-        if flow.rewind.is_unfinished(flow, &item.message, claimed) {
+        if flow.reports.rewind.is_unfinished(flow, &item.message, claimed) {
             records.push(record_unless_stored(shared, item));
         }
     }
@@ -55,7 +55,7 @@ async fn record_unless_stored(shared: &Shared, item: &mut InFlight) {
             };
     }
     if item.handover.was_only_in_broker {
-        flow.rewind.record_unfinished(flow, &item.message);
+        flow.reports.rewind.record_unfinished(flow, &item.message);
     }
 }
 

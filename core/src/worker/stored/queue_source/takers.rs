@@ -197,7 +197,8 @@ impl QueueSource<'_> {
         let more = share.look_ahead.record(&choice, retry_runs) || more;
         share.was_drained = !more;
         let full_batches = choice.ordinary.iter().flatten().count() / per_slot;
-        let partial_batches = if self.shared.flow.window.is_shrunk() { 1 } else { MAX_PARTIAL_BATCHES };
+        let partial_batches =
+            if self.shared.flow.batches.window.is_shrunk() { 1 } else { MAX_PARTIAL_BATCHES };
         let slots = full_batches.max(partial_batches).min(free.ordinary);
         let per_slot = choice.ordinary.len().div_ceil(slots).min(per_slot);
         Ok(Batch { groups: self.assign(choice, per_slot, share), more })
