@@ -16,7 +16,7 @@ use super::BatchMember;
 use super::searches::Search;
 use crate::flow::admission::window::{MAX_PAUSE, Snooze};
 use crate::flow::outcome::deferral::{self, MIN_SNOOZE};
-use crate::flow::{BatchSlot, Flow, Message, Order, Starter};
+use crate::flow::{BatchSlot, BatchState, Flow, Order, Starter};
 use crate::handler::{Failure, FailureKind};
 
 /// How often a batch waits in place and runs again unchanged.
@@ -33,7 +33,9 @@ pub(super) struct Refusal {
     /// `None` if it was `unavailable`.
     pub(super) snooze: Option<Duration>,
     pub(super) began: Duration,
+    /// Whether the batch is a half of a bisected one.
     pub(super) is_half: bool,
+    /// How often it has already waited in place and run again.
     pub(super) repeats: u32,
     pub(super) order: Order,
     pub(super) search: Search,
@@ -47,56 +49,93 @@ pub(super) enum Next {
     Wait,
 }
 
+/// What the ordering keys of a refused batch say about the cause.
+struct Keys {
+    /// Whether the batch has a single key, so that bisecting it would free no other.
+    is_single: bool,
+    /// Whether each key has been refused by itself before.
+    were_all_refused: bool,
+}
+
 impl Refusal {
+    /// Decides what happens next. If that needs a wait in place, it also waits.
     pub(super) async fn decide(
         self,
         flow: &Flow,
         batch: &[&mut BatchMember<'_>],
         batch_slot: Option<&mut BatchSlot>,
     ) -> Next {
-        let (Some(first), now) = (batch.first(), flow.clock.monotonic()) else { return Next::Wait };
-        let waits_for = |one: &Message, next| self.order == Order::Strict && one.shares_ordering_key(next);
-        let runs = batch.chunk_by(|one, next| waits_for(one.message, next.message));
-        let has_one_key = runs.clone().count() == 1;
-        let were_refused =
-            flow.batches.searches.were_all_refused(runs.filter_map(|run| run.first()?.message.key()));
-        first.message.key().filter(|_| has_one_key).inspect(|key| flow.batches.searches.record_refusal(key));
+        let Some(first) = batch.first() else { return Next::Wait };
+        let BatchState { searches, window } = &flow.batches;
+        let now = flow.clock.monotonic();
         let call_time = now.saturating_sub(self.began);
-        let is_costly = self.snooze.is_some() && !flow.batches.window.blames_keys(now);
-        let may_search =
-            || flow.batches.searches.allows(self.search, now, call_time, were_refused, is_costly);
-        let Some(delay) = self.snooze.map(|delay| delay.max(MIN_SNOOZE)) else {
+        let keys = self.check_keys(flow, batch);
+        if keys.is_single
+            && let Some(key) = first.message.key()
+        {
+            searches.record_refusal(key);
+        }
+        let is_costly = self.snooze.is_some() && !window.blames_keys(now);
+        // This can use up an allowance, so it is called only if a search would follow.
+        let may_search = || searches.allows(self.search, now, call_time, keys.were_all_refused, is_costly);
+
+        let Some(delay) = self.snooze else {
             return if batch.len() > 1 && may_search() { Next::Bisect } else { Next::Wait };
         };
-        let leases = || batch.iter().filter_map(|member| member.claimed.as_ref().ok());
-        let age = || leases().map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default();
-        let is_again = self.is_half || self.repeats > 0 || were_refused;
-        let snooze = Snooze { began: self.began, delay, is_again, has_one_key };
-        let may_be_throttled = batch_slot.is_some() && flow.batches.window.record_snooze(flow, snooze);
-        // Bisecting at half of `max_age` leaves the healthy messages time to succeed by themselves.
-        let is_too_old = || batch.len() > 1 && age() >= flow.policy.max_age() / 2;
+        let delay = delay.max(MIN_SNOOZE);
+        let is_again = self.is_half || self.repeats > 0 || keys.were_all_refused;
+        let snooze = Snooze { began: self.began, delay, is_again, has_one_key: keys.is_single };
+        let may_be_throttled = batch_slot.is_some() && window.record_snooze(flow, snooze);
+
         // With `recover`, a crash during a wait in place would look like one in the handler.
-        let batch_slot = batch_slot.filter(|_| (may_be_throttled || is_too_old()) && !flow.recovers());
+        let may_wait_in_place =
+            batch_slot.is_some() && (may_be_throttled || is_too_old(flow, batch)) && !flow.recovers();
         let may_repeat =
-            batch_slot.is_some() && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
+            may_wait_in_place && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
         // Half of the delay counts as having waited, because a handler may lengthen its snoozes.
-        let has_waited = age() >= call_time + delay / 2;
-        let next = if may_repeat && !is_too_old() {
+        let has_waited = age(flow, batch) >= call_time + delay / 2;
+        let next = if may_repeat && !is_too_old(flow, batch) {
             Next::Repeat
-        } else if is_too_old() || (has_waited && !has_one_key && may_search()) {
+        } else if is_too_old(flow, batch) || (has_waited && !keys.is_single && may_search()) {
             Next::Bisect
         } else {
             return Next::Wait;
         };
+
         // Under throttling, halves that ran immediately would be refused too.
-        if let (Some(batch_slot), Starter::Worker(closing)) = (batch_slot, first.starter) {
+        if may_wait_in_place
+            && let Some(batch_slot) = batch_slot
+            && let Starter::Worker(closing) = first.starter
+        {
             tokio::select! {
                 biased;
                 // Waiting could dead-letter every message of a batch that is too old.
-                () = closing.requested() => return if is_too_old() { Next::Bisect } else { Next::Wait },
+                () = closing.requested() => return if is_too_old(flow, batch) { Next::Bisect } else { Next::Wait },
                 () = batch_slot.wait(now + delay.min(MAX_PAUSE)) => {}
             }
         }
         next
     }
+
+    fn check_keys(&self, flow: &Flow, batch: &[&mut BatchMember<'_>]) -> Keys {
+        // Without an order, each message counts as a key of its own.
+        let groups = batch.chunk_by(|one, next| {
+            self.order == Order::Strict && one.message.shares_ordering_key(next.message)
+        });
+        let is_single = groups.clone().count() == 1;
+        let heads = groups.filter_map(|group| group.first()?.message.key());
+        Keys { is_single, were_all_refused: flow.batches.searches.were_all_refused(heads) }
+    }
+}
+
+/// Returns the age of the oldest message in `batch`.
+fn age(flow: &Flow, batch: &[&mut BatchMember<'_>]) -> Duration {
+    let leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
+    leases.map(|lease| deferral::age(&*flow.clock, lease)).max().unwrap_or_default()
+}
+
+/// Returns whether `batch` must be bisected now. At half of `max_age`, its healthy messages still have time to succeed
+/// by themselves.
+fn is_too_old(flow: &Flow, batch: &[&mut BatchMember<'_>]) -> bool {
+    batch.len() > 1 && age(flow, batch) >= flow.policy.max_age() / 2
 }
