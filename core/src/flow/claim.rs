@@ -7,6 +7,7 @@ pub(crate) mod stored_content;
 pub(super) mod takeovers;
 pub(super) mod unclaimed;
 
+use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -96,24 +97,43 @@ pub(crate) async fn many(
     order: Order,
     starting: Option<Starting>,
 ) -> Vec<Claimed> {
+    for entry in subjects.iter().filter_map(|subject| subject.queued()) {
+        entry.start();
+    }
     // A redriven message runs only under `Enforce`. It waits if the mode was switched after it was taken from the
     // queue.
     let must_wait = |subject: &Subject<'_>| !mode.is_enforced() && subject.queued().is_some();
-    subjects.iter().filter_map(|subject| subject.queued()).for_each(|entry| entry.start());
-    let claimable: Option<Vec<_>> = subjects
-        .iter()
-        .any(must_wait)
-        .then(|| subjects.iter().filter(|subject| !must_wait(subject)).copied().collect());
-    let claims = request_claims(flow, mode, claimable.as_deref().unwrap_or(subjects), order, starting).await;
-    if claimable.is_none() {
+    let is_any_waiting = subjects.iter().any(must_wait);
+    let claimable: Cow<'_, [Subject<'_>]> = if is_any_waiting {
+        subjects.iter().filter(|subject| !must_wait(subject)).copied().collect()
+    } else {
+        Cow::Borrowed(subjects)
+    };
+    let claims = request_claims(flow, mode, &claimable, order, starting).await;
+    if !is_any_waiting {
         return claims;
     }
     let mut claims = claims.into_iter();
-    let claimed = |subject| (!must_wait(subject)).then(|| claims.next()).flatten();
-    let later = || Err(NoLease::Wait(Later::NotYet, Duration::from_secs(1)));
-    subjects.iter().map(claimed).map(|claimed| claimed.unwrap_or_else(later)).collect()
+    let claim_of = |subject: &Subject<'_>| {
+        let claimed = if must_wait(subject) { None } else { claims.next() };
+        claimed.unwrap_or(Err(NoLease::Wait(Later::NotYet, Duration::from_secs(1))))
+    };
+    subjects.iter().map(claim_of).collect()
 }
 
+/// Claims a single subject.
+pub(crate) async fn one(
+    flow: &Flow,
+    mode: Mode,
+    subject: Subject<'_>,
+    permit: Option<IsolationPermit>,
+) -> Claimed {
+    let starting = permit.map(|permit| Starting { count: 1, permit });
+    let mut claims = many(flow, mode, &[subject], Order::Any, starting).await;
+    claims.pop().unwrap_or(Err(NoLease::Behind))
+}
+
+/// Waits until the store can take the claims, calls it, and turns each granted claim into a lease.
 async fn request_claims(
     flow: &Flow,
     mode: Mode,
@@ -121,87 +141,125 @@ async fn request_claims(
     order: Order,
     starting: Option<Starting>,
 ) -> Vec<Claimed> {
-    let first_keyless = subjects.iter().position(|subject| order == Order::Strict && subject.key().is_none());
-    let subjects = first_keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects);
-    let handled = match (check_capacity(flow, mode, subjects).await, &flow.rebuilding) {
-        (Ok(()), Some(rebuilding)) => Box::pin(rebuilding.find_handled(flow, mode, subjects)).await,
-        (capacity, _) => capacity.map(|()| Vec::new()),
-    };
-    let handled = match handled {
-        Ok(handled) => handled,
-        Err(error) => return subjects.iter().map(|_| Err(NoLease::Error(error.clone()))).collect(),
-    };
+    let subjects = if order == Order::Strict { up_to_first_keyless(subjects) } else { subjects };
+    let fail_all = |error: StoreError| subjects.iter().map(|_| Err(NoLease::Error(error.clone()))).collect();
+    if let Err(error) = check_capacity(flow, mode, subjects).await {
+        return fail_all(error);
+    }
+    // In a rebuild, this says for each subject whether the previous consumer has handled it.
+    let mut were_handled = Vec::new();
+    if let Some(rebuilding) = &flow.rebuilding {
+        match Box::pin(rebuilding.find_handled(flow, mode, subjects)).await {
+            Ok(handled) => were_handled = handled,
+            Err(error) => return fail_all(error),
+        }
+    }
     // A queued message has its record already.
     if mode.is_enforced() && subjects.iter().any(|subject| subject.queued().is_none()) {
         flow.client.store.throttle().admit(&*flow.clock).await;
     }
-    let permit_of = |index: usize| {
-        starting.as_ref().filter(|starting| index < starting.count).map(|starting| &starting.permit)
-    };
 
     let sent_at = flow.clock.monotonic();
+    // An observed run is never marked as started, so a crash in that mode is not counted against any message.
+    let started_count = match &starting {
+        Some(starting) if mode.is_enforced() => starting.count,
+        _ => 0,
+    };
+    let requests = build_requests(flow, subjects, order, started_count);
+    let mut kinds = Vec::new();
+    let responses = call_store(flow, mode, subjects, order, requests, &mut kinds).await;
+
+    let mut responses = responses.into_iter();
+    let mut kinds = kinds.into_iter();
+    let to_lease = |(index, &subject): (usize, &Subject<'_>)| {
+        let response = if subject.key().is_some() { responses.next() } else { None };
+        let claim = match response {
+            Some(response) => granted(flow, response),
+            None => Err(NoLease::StoreNotCalled),
+        };
+        let kind = kinds.next().unwrap_or_default();
+        if claim.as_ref().is_ok_and(is_first_claim) {
+            flow.client.store.throttle().count_new_id();
+        }
+        let claimed = claim.map(|claim| new_lease(flow, mode, subject, claim, kind, sent_at));
+        let mut lease = modes::apply_to_claim(flow, mode, subject, claimed)?;
+        lease.is_rebuilding = were_handled.get(index) == Some(&true);
+        if subject.queued().is_some_and(|entry| entry.has_other_source) {
+            lease.batch_role = BatchRole::Single;
+        }
+        if let Some(starting) = &starting
+            && index < starting.count
+            && lease.claim().stage == Stage::Run
+            && !lease.runs_in_isolation()
+        {
+            lease.grant_permit(starting.permit.clone());
+        }
+        Ok(lease)
+    };
+    let mut claims: Vec<_> = subjects.iter().enumerate().map(to_lease).collect();
+    if order == Order::Strict {
+        link_duplicates(subjects, &mut claims);
+    }
+    claims
+}
+
+/// Returns the subjects up to and including the first that has no key.
+fn up_to_first_keyless<'a, 'b>(subjects: &'a [Subject<'b>]) -> &'a [Subject<'b>] {
+    let first_keyless = subjects.iter().position(|subject| subject.key().is_none());
+    first_keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects)
+}
+
+/// Returns a request for each subject that has a key. Those of the first `started_count` subjects are marked as started.
+fn build_requests(
+    flow: &Flow,
+    subjects: &[Subject<'_>],
+    order: Order,
+    started_count: usize,
+) -> Vec<ClaimRequest> {
     let mut requests = Vec::with_capacity(subjects.len());
     for (index, subject) in subjects.iter().enumerate() {
         let Some(Identity { key, fingerprint, .. }) = subject.identity().cloned() else { continue };
-        // An observed run is never marked as started, so a crash in that mode is not counted against any message.
-        let started = mode.is_enforced() && permit_of(index).is_some();
         let rules = plan::request_rules(flow, subject.queued().map(Arc::as_ref));
         requests.push(ClaimRequest {
             key,
             token: Token::random(),
             fingerprint,
             rules,
-            started,
+            started: index < started_count,
             group: order.group(),
         });
     }
-    let single_write = flow
-        .tx
-        .single_write
-        .as_ref()
-        .filter(|_| mode.is_enforced() && subjects.iter().any(|subject| traceable(subject).is_some()));
-    let mut kinds = Vec::new();
-    let is_paused = || flow.pause.is_paused();
-    let responses = match (modes::store_timeout(flow, mode), single_write) {
-        (Some(limit), Some(single_write)) => {
-            let count = requests.len();
-            let look_up = flow.client.store.claim_through(requests, is_paused, |requests| {
-                single_write.claim(flow, subjects, order, requests, &mut kinds)
-            });
-            Box::pin(flow.client.call_many(look_up, count, limit)).await
-        }
-        (Some(limit), None) => flow.client.claim(requests, is_paused, limit).await,
-        (None, _) => Vec::new(),
-    };
+    requests
+}
 
-    let mut responses = responses.into_iter();
-    let mut kinds = kinds.into_iter();
-    let claimed = |(index, subject): (usize, &Subject<'_>)| {
-        let response = subject.key().and_then(|_| responses.next()).ok_or(NoLease::StoreNotCalled);
-        let claim = response.and_then(|response| granted(flow, response));
-        let kind = kinds.next().unwrap_or_default();
-        if claim.as_ref().is_ok_and(|claim| claim.fence == claim.generation) {
-            flow.client.store.throttle().count_new_id();
-        }
-        let claimed = claim.map(|claim| new_lease(flow, mode, *subject, claim, kind, sent_at));
-        let mut lease = modes::apply_to_claim(flow, mode, *subject, claimed)?;
-        lease.is_rebuilding = handled.get(index) == Some(&true);
-        if subject.queued().is_some_and(|entry| entry.has_other_source) {
-            lease.batch_role = BatchRole::Single;
-        }
-        if let Some(permit) = permit_of(index)
-            && lease.claim().stage == Stage::Run
-            && !lease.runs_in_isolation()
-        {
-            lease.grant_permit(permit.clone());
-        }
-        Ok(lease)
-    };
-    let mut claims: Vec<_> = subjects.iter().enumerate().map(claimed).collect();
-    if order == Order::Strict {
-        link_duplicates(subjects, &mut claims);
+/// Returns the store's response to each request, or no responses if the mode does not call the store. A single-write
+/// inbox also adds the kind of each claim to `kinds`.
+async fn call_store(
+    flow: &Flow,
+    mode: Mode,
+    subjects: &[Subject<'_>],
+    order: Order,
+    requests: Vec<ClaimRequest>,
+    kinds: &mut Vec<ClaimKind>,
+) -> Vec<Result<ClaimAnswer, StoreError>> {
+    let Some(limit) = modes::store_timeout(flow, mode) else { return Vec::new() };
+    let is_paused = || flow.pause.is_paused();
+    if let Some(single_write) = &flow.tx.single_write
+        && mode.is_enforced()
+        && subjects.iter().any(|subject| traceable(subject).is_some())
+    {
+        let count = requests.len();
+        let look_up = flow.client.store.claim_through(requests, is_paused, |requests| {
+            single_write.claim(flow, subjects, order, requests, kinds)
+        });
+        return Box::pin(flow.client.call_many(look_up, count, limit)).await;
     }
-    claims
+    flow.client.claim(requests, is_paused, limit).await
+}
+
+/// Returns whether the key had no record before `claim`.
+fn is_first_claim(claim: &Claim) -> bool {
+    claim.fence == claim.generation
 }
 
 /// Applies backpressure: nothing is claimed while the outbox, or the backlog of unstored outcomes, is full.
@@ -227,25 +285,16 @@ async fn is_single_duplicate(flow: &Flow, subjects: &[Subject<'_>]) -> bool {
 /// another call to the store.
 fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
     for (index, subject) in subjects.iter().enumerate() {
-        if let Some((earlier, [duplicate @ Err(NoLease::Wait(Later::InProgress, _)), ..])) =
-            claims.split_at_mut_checked(index)
-            && let Some(original) =
-                earlier.iter_mut().flatten().rfind(|lease| Some(&lease.claim().key) == subject.key())
-        {
-            *duplicate = Err(NoLease::Duplicate(Arc::clone(original.shared_outcome.get_or_insert_default())));
+        let Some((earlier, [claimed, ..])) = claims.split_at_mut_checked(index) else { continue };
+        if !matches!(claimed, Err(NoLease::Wait(Later::InProgress, _))) {
+            continue;
+        }
+        let mut earlier_leases = earlier.iter_mut().flatten();
+        if let Some(original) = earlier_leases.rfind(|lease| Some(&lease.claim().key) == subject.key()) {
+            let outcome = original.shared_outcome.get_or_insert_default();
+            *claimed = Err(NoLease::Duplicate(Arc::clone(outcome)));
         }
     }
-}
-
-/// Claims a single subject.
-pub(crate) async fn one(
-    flow: &Flow,
-    mode: Mode,
-    subject: Subject<'_>,
-    permit: Option<IsolationPermit>,
-) -> Claimed {
-    let starting = permit.map(|permit| Starting { count: 1, permit });
-    many(flow, mode, &[subject], Order::Any, starting).await.pop().unwrap_or(Err(NoLease::Behind))
 }
 
 fn new_lease(
@@ -257,8 +306,11 @@ fn new_lease(
     sent_at: Duration,
 ) -> Lease {
     // If the key had a record, that record knows about its interruptions.
-    if matches!(kind, ClaimKind::Suspect) && claim.fence == claim.generation {
-        subject.message().inspect(|message| message.mark_interrupted());
+    if matches!(kind, ClaimKind::Suspect)
+        && is_first_claim(&claim)
+        && let Some(message) = subject.message()
+    {
+        message.mark_interrupted();
     }
     claim.interrupted |= subject.message().is_some_and(Message::was_interrupted);
     plan::set_failure_rules(flow, subject.queued().map(Arc::as_ref), &mut claim);

@@ -36,14 +36,17 @@ pub(crate) async fn identify(
     stop: Stop<'_>,
 ) -> Result<(), Unsettled> {
     let must_wait = |message: &Message| mode.is_enforced() || message.awaits_decoding(flow);
-    let limit =
-        flow.client.call_timeout().min(if must_wait(message) { Duration::MAX } else { SHORT_TIMEOUT });
+    let mut limit = flow.client.call_timeout();
+    if !must_wait(message) {
+        limit = limit.min(SHORT_TIMEOUT);
+    }
     let found = tokio::select! {
         biased;
         found = timeout(&*flow.clock, limit, message.identify(flow)) => found,
         () = stop.requested() => return Err(Unsettled::Cancelled),
     };
-    match found.unwrap_or_else(|| Err(NotNow::new(format!("no response within {limit:?}")))) {
+    let found = found.unwrap_or_else(|| Err(NotNow::new(format!("no response within {limit:?}"))));
+    match found {
         Err(not_now) if must_wait(message) => Err(Unsettled::NoIdNow(not_now)),
         _ => Ok(()),
     }
@@ -109,24 +112,11 @@ pub(crate) async fn handle(
             Ok(lease) => lease,
             Err(unclaimed) => break unclaimed,
         };
-        // A batch records the results of its messages after its own commit.
-        let is_recorded = matches!(lease.batch_role, BatchRole::Ran(_));
-        let is_half = matches!(lease.batch_role, BatchRole::Isolated);
-        let single_since =
-            (is_half || matches!(lease.batch_role, BatchRole::Single)).then(|| flow.clock.monotonic());
-        let record = move |end: AttemptEnd<'_>| {
-            if let Some(began) = single_since {
-                end.record_single(flow, message, began, is_half);
-            }
-            end.record_for_endpoint(flow, message);
-            if !is_recorded {
-                end.record(flow);
-            }
-        };
-        let mut lease = match run_and_commit(flow, handler, message, lease, signals, caller, conflicts).await
-        {
+        let recorder = Recorder::new(flow, message, &lease);
+        let end = run_and_commit(flow, handler, message, lease, signals, caller, conflicts).await;
+        let mut lease = match end {
             RunEnd::Succeeded(handled) => {
-                record(AttemptEnd::Succeeded);
+                recorder.record(AttemptEnd::Succeeded);
                 return handled;
             }
             RunEnd::Conflict(lease) => lease,
@@ -138,21 +128,22 @@ pub(crate) async fn handle(
             }
             RunEnd::Failed(mut lease, mut attempt_error) => {
                 drop(conflict_wait);
-                record(AttemptEnd::Failed(&lease, &mut attempt_error));
+                recorder.record(AttemptEnd::Failed(&lease, &mut attempt_error));
                 lease.retain_rejection(flow, &attempt_error);
                 // A stopped run skips `before_write`, because there may be little time left to release the claim.
                 let is_stopped = matches!(attempt_error, AttemptError::Stopped(_));
                 if !is_stopped && !caller.before_write(Some(&mut attempt_error)).await {
                     attempt_error = CANCELLED;
                 }
-                return Handled::Decided(Box::pin(failure::store(flow, lease, message, attempt_error)).await);
+                let disposition = Box::pin(failure::store(flow, lease, message, attempt_error)).await;
+                return Handled::Decided(disposition);
             }
         };
         lease.set_effect_possible(false);
         conflicts += 1;
         // A single conflict is normal, and the handler may run for a long time after it.
-        if conflicts > 2 {
-            conflict_wait.get_or_insert_with(|| flow.client.activity.waiting(Wait::Conflicts));
+        if conflicts > 2 && conflict_wait.is_none() {
+            conflict_wait = Some(flow.client.activity.waiting(Wait::Conflicts));
         }
         tokio::select! {
             biased;
@@ -162,6 +153,41 @@ pub(crate) async fn handle(
         claimed = promote::one(flow, lease, Purpose::Run).await;
     };
     Handled::Decided(dispose(flow, message, unclaimed).await)
+}
+
+/// Reports the end of one attempt, which depends on the claim's role in batches when the attempt began.
+struct Recorder<'a> {
+    flow: &'a Flow,
+    message: &'a Message,
+    /// A batch records the results of its messages after its own commit.
+    has_run_in_batch: bool,
+    /// Whether bisection has left the message by itself.
+    is_half: bool,
+    /// When the attempt began, if it takes the place of a batch.
+    single_since: Option<Duration>,
+}
+
+impl<'a> Recorder<'a> {
+    fn new(flow: &'a Flow, message: &'a Message, lease: &Lease) -> Self {
+        let is_single = matches!(lease.batch_role, BatchRole::Single | BatchRole::Isolated);
+        Self {
+            flow,
+            message,
+            has_run_in_batch: matches!(lease.batch_role, BatchRole::Ran(_)),
+            is_half: matches!(lease.batch_role, BatchRole::Isolated),
+            single_since: is_single.then(|| flow.clock.monotonic()),
+        }
+    }
+
+    fn record(self, end: AttemptEnd<'_>) {
+        if let Some(began) = self.single_since {
+            end.record_single(self.flow, self.message, began, self.is_half);
+        }
+        end.record_for_endpoint(self.flow, self.message);
+        if !self.has_run_in_batch {
+            end.record(self.flow);
+        }
+    }
 }
 
 /// How one run of the handler ended, including its commit.
@@ -201,18 +227,18 @@ async fn run_and_commit(
         Err(attempt_error) => return RunEnd::Failed(lease, attempt_error),
     };
     let is_deferred = completion.try_defer(|| caller.confirms_later());
-    let stored = match completion.is_in_tx() {
-        false => match completion.send_without_outcome(flow).await {
-            Ok(()) if completion.needs_write(flow) => {
-                return RunEnd::Succeeded(Handled::Succeeded(completion));
-            }
-            sent => sent.map(|()| CommitResult::Committed),
-        },
-        true if is_deferred || caller.before_write(None).await => {
-            let next = caller.next_lease().filter(|_| conflicts == 0 && handler.commits_on_server());
-            Box::pin(completion.commit(flow, next)).await
+    let stored = if !completion.is_in_tx() {
+        let sent = completion.send_without_outcome(flow).await;
+        if sent.is_ok() && completion.needs_write(flow) {
+            return RunEnd::Succeeded(Handled::Succeeded(completion));
         }
-        true => Err(Unsettled::Cancelled),
+        sent.map(|()| CommitResult::Committed)
+    } else if is_deferred || caller.before_write(None).await {
+        // The commit can also mark the next claim as started, which saves that claim a call.
+        let next = caller.next_lease().filter(|_| conflicts == 0 && handler.commits_on_server());
+        Box::pin(completion.commit(flow, next)).await
+    } else {
+        Err(Unsettled::Cancelled)
     };
     match stored {
         Ok(CommitResult::Committed) if is_deferred => {
@@ -221,7 +247,8 @@ async fn run_and_commit(
             RunEnd::Succeeded(Handled::Succeeded(completion))
         }
         Ok(CommitResult::Committed) => {
-            RunEnd::Succeeded(Handled::Decided(Disposition::Settle(completion.finish(flow))))
+            let settled = completion.finish(flow);
+            RunEnd::Succeeded(Handled::Decided(Disposition::Settle(settled)))
         }
         // The earlier deferred commits may be lost, and this message must not overtake them.
         _ if is_deferred && !caller.before_write(None).await => RunEnd::Failed(completion.lease, CANCELLED),

@@ -199,7 +199,11 @@ pub(crate) async fn run(
         let is_half = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
-        batch_slot.iter_mut().filter(|_| repeats == 0).for_each(|batch_slot| batch_slot.record_call());
+        if repeats == 0
+            && let Some(batch_slot) = &mut batch_slot
+        {
+            batch_slot.record_call();
+        }
         // A lone message must be able to wait in place too, or the batches that have waited would always pass it.
         let min_len = if batch_slot.is_some() && !is_half && flow.batches.window.is_shrunk() { 1 } else { 2 };
         if batch.len() < min_len || flow.tx.has_stopped_sharing.load(Ordering::Relaxed) {
@@ -260,7 +264,7 @@ pub(crate) async fn run(
                     tracing::debug!(%scope, messages, cause, "{EVENT}");
                 }
                 (is_healthy, search) = (false, Search::Continues);
-                bisect(&mut batch, false);
+                bisect(&mut batch, /* into_singles */ false);
                 Ok(())
             }
             BatchEnd::EndedByHandler => {

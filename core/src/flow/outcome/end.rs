@@ -50,7 +50,7 @@ impl AttemptEnd<'_> {
     ) {
         let Some(key) = message.key() else { return };
         match self {
-            Self::Succeeded => batch::record_success(flow, [key], began, false),
+            Self::Succeeded => batch::record_success(flow, [key], began, /* is_repeat */ false),
             Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {
                 if let AttemptError::Postponed(delay) = error {
                     let is_again = is_half || flow.batches.searches.were_all_refused([key]);
