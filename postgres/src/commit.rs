@@ -51,10 +51,55 @@ WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.f
         AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now() AND @MAY_COMMIT
     THEN true ELSE (@MESSAGE || t.state)::boolean END
 RETURNING set_config('synchronous_commit', @LEVEL, CASE WHEN t.first_at >= 0 THEN true ELSE (@MESSAGE || t.first_at)::boolean END)";
-/// The `@ROWS` of [`UPSERT`]: the completed claim, and the claim that starts next.
-const COMPLETED_ROW: &str =
-    "($1, $2, -1, @@now() + $5, 0, @@now(), $2, 0, 0, 0, $6, 4, $7, 2, $3, NULL, $4, NULL, $8)";
-const NEXT_CLAIM_ROW: &str = "($9, $10, -1, @@now() + $5, 0, @@now() + $13, NULL, 0, 0, 0, 0, 0, $14, NULL, $11, $12, NULL, NULL, NULL)";
+
+/// The `@ROWS` of [`UPSERT`], in the order of the table's columns. [`Statement::sql_and_params`] lists the parameters.
+const COLUMNS: [Column; 19] = [
+    Column { name: "generation", completed: "$1", next_claim: "$9" },
+    Column { name: "fence", completed: "$2", next_claim: "$10" },
+    // Makes the statement fail if the row is inserted.
+    Column { name: "first_at", completed: "-1", next_claim: "-1" },
+    // `$5` is the retention.
+    Column { name: "expires_at", completed: "@@now() + $5", next_claim: "@@now() + $5" },
+    Column { name: "look_at", completed: "0", next_claim: "0" },
+    // The time of the outcome, and the end of the lease (`$13`).
+    Column { name: "until", completed: "@@now()", next_claim: "@@now() + $13" },
+    Column { name: "ended_fence", completed: "$2", next_claim: "NULL" },
+    Column { name: "failures", completed: "0", next_claim: "0" },
+    Column { name: "interruptions", completed: "0", next_claim: "0" },
+    Column { name: "crashes", completed: "0", next_claim: "0" },
+    Column { name: "attempts", completed: "$6", next_claim: "0" },
+    // Completed, and claimed.
+    Column { name: "state", completed: "4", next_claim: "0" },
+    Column { name: "flags", completed: "$7", next_claim: "$14" },
+    // Ended by a completion.
+    Column { name: "ended_by", completed: "2", next_claim: "NULL" },
+    Column { name: "key", completed: "$3", next_claim: "$11" },
+    Column { name: "token", completed: "NULL", next_claim: "$12" },
+    Column { name: "ended_token", completed: "$4", next_claim: "NULL" },
+    Column { name: "print", completed: "NULL", next_claim: "NULL" },
+    Column { name: "data", completed: "$8", next_claim: "NULL" },
+];
+
+/// The values of one column in the two rows of [`UPSERT`].
+struct Column {
+    #[cfg_attr(
+        not(test),
+        expect(dead_code, reason = "it labels the values, and a test compares it with the table")
+    )]
+    name: &'static str,
+    completed: &'static str,
+    next_claim: &'static str,
+}
+
+fn row(value: fn(&Column) -> &'static str) -> String {
+    let values: Vec<_> = COLUMNS.iter().map(value).collect();
+    format!("({})", values.join(", "))
+}
+
+/// The parameter with the transaction's number, which follows all others, in each of the three statements.
+const TX_NUMBER_IN_MANY: usize = 13;
+const TX_NUMBER_IN_ONE: usize = 9;
+const TX_NUMBER_IN_ONE_AND_NEXT: usize = 15;
 
 #[derive(Debug)]
 pub(crate) struct CommitStatements {
@@ -65,19 +110,23 @@ pub(crate) struct CommitStatements {
 
 impl CommitStatements {
     pub(crate) fn new(names: &Names) -> Self {
-        // The last parameter is the transaction's number.
-        let sql = |sql: &str, rows: &[&str], params: usize| {
-            let may_commit = format!("({IS_PRIMARY} AND {} IS NOT NULL)", assert_not_rolled_back(params));
+        let render = |sql: &str, tx_number_param: usize| {
+            let is_not_rolled_back = assert_not_rolled_back(tx_number_param);
+            let may_commit = format!("({IS_PRIMARY} AND {is_not_rolled_back} IS NOT NULL)");
             let sql = sql
                 .replace("@MESSAGE", NOT_HELD_MESSAGE)
                 .replace("@MAY_COMMIT", &may_commit)
                 .replace("@LEVEL", COMMIT_LEVEL);
-            names.render(&sql.replace("@ROWS", &rows.join(", ")))
+            names.render(&sql)
         };
+        let completed = row(|column| column.completed);
+        let next_claim = row(|column| column.next_claim);
+        let one = UPSERT.replace("@ROWS", &completed);
+        let one_and_next = UPSERT.replace("@ROWS", &format!("{completed}, {next_claim}"));
         Self {
-            many: preserve_commit_level(&sql(MANY, &[], 13)),
-            one: sql(UPSERT, &[COMPLETED_ROW], 9),
-            one_and_next: sql(UPSERT, &[COMPLETED_ROW, NEXT_CLAIM_ROW], 15),
+            many: preserve_commit_level(&render(MANY, TX_NUMBER_IN_MANY)),
+            one: render(&one, TX_NUMBER_IN_ONE),
+            one_and_next: render(&one_and_next, TX_NUMBER_IN_ONE_AND_NEXT),
         }
     }
 }
@@ -87,10 +136,13 @@ pub(crate) enum Statement {
     Many(SettleArguments),
     Single {
         completed: ClaimProof,
+        /// In microseconds, as is `lease`.
         retention: i64,
         attempts: i32,
         flags: i16,
+        /// The encoded result.
         data: Option<Vec<u8>>,
+        /// The claim that is marked as started.
         next: Option<ClaimProof>,
         lease: i64,
     },
@@ -144,19 +196,16 @@ impl Statement {
         if store.connections.pooler || claim.rules.retention < claim.rules.lease {
             return None;
         }
-        let (data, too_long) = encode_result(result, store.limits.result_bytes.min(claim.rules.max_result));
-        let retention = micros(claim.rules.retention);
-        let lease = micros(claim.rules.lease);
-        let attempts = count_to_sql(claim.attempt());
-        let flags = if too_long { TOO_LONG } else { 0 };
+        let max_result = store.limits.result_bytes.min(claim.rules.max_result);
+        let (data, is_too_long) = encode_result(result, max_result);
         Some(Self::Single {
             completed: ClaimProof::new(claim),
-            retention,
-            attempts,
-            flags,
+            retention: micros(claim.rules.retention),
+            attempts: count_to_sql(claim.attempt()),
+            flags: if is_too_long { TOO_LONG } else { 0 },
             data,
             next,
-            lease,
+            lease: micros(claim.rules.lease),
         })
     }
 
@@ -164,6 +213,7 @@ impl Statement {
         match self {
             Self::Many(arguments) => (&sql.many, arguments.params().into()),
             Self::Single { completed, retention, attempts, flags, data, next, lease } => {
+                // `$1` to `$4`, and then `$5` to `$8`.
                 let mut params = Vec::from(completed.params());
                 params.extend_from_slice(&[
                     (retention, Type::INT8),
@@ -172,6 +222,7 @@ impl Statement {
                     (data, Type::BYTEA),
                 ]);
                 let Some(next) = next else { return (&sql.one, params) };
+                // `$9` to `$12`, and then `$13` and `$14`.
                 params.extend(next.params());
                 params.extend_from_slice(&[(lease, Type::INT8), (&STARTED, Type::INT2)]);
                 (&sql.one_and_next, params)
@@ -197,9 +248,9 @@ pub(crate) async fn confirm_refusal(
 ) -> Result<(), StoreError> {
     for SettleRequest { claim, verb: transition, .. } in requests {
         let Some((record, now)) = store.read(&claim.key).await? else { return Ok(()) };
-        if let (Change::Keep, _) =
-            state::settle(Some(&record), claim, transition, now, store.inner.limits.result_bytes)
-        {
+        let (change, _) =
+            state::settle(Some(&record), claim, transition, now, store.inner.limits.result_bytes);
+        if matches!(change, Change::Keep) {
             return Ok(());
         }
     }
@@ -219,18 +270,33 @@ pub(crate) async fn single_outcome<I: TransactionalStore>(
     result: Option<Bytes>,
 ) -> Result<TxAnswer, StoreError> {
     let transition = Transition::Complete { result };
-    if inbox
-        .commit_many(tx, vec![SettleRequest { claim: claim.clone(), verb: transition.clone(), group: None }])
-        .await?
-    {
+    let request = SettleRequest { claim: claim.clone(), verb: transition.clone(), group: None };
+    let is_committed = inbox.commit_many(tx, vec![request]).await?;
+    if is_committed {
         return Ok(TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
     }
     let Some((record, now)) = store.read(&claim.key).await? else {
         return Ok(TxAnswer::Settled(SettleAnswer::Refused(Refusal::Superseded)));
     };
-    Ok(match state::settle(Some(&record), claim, &transition, now, store.inner.limits.result_bytes) {
+    let (change, response) =
+        state::settle(Some(&record), claim, &transition, now, store.inner.limits.result_bytes);
+    Ok(match change {
         // The write is refused, or an earlier transaction already applied it together with the handler's writes.
-        (Change::Keep, response) => TxAnswer::Settled(response),
+        Change::Keep => TxAnswer::Settled(response),
         _ => TxAnswer::Conflict,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::COLUMNS;
+
+    #[test]
+    fn upsert_lists_the_columns_in_the_order_of_the_table() {
+        let (_, table) = include_str!("sql/1_tables.sql").split_once("CREATE TABLE @@records (\n").unwrap();
+        let lines = table.lines().take_while(|line| !line.starts_with(')'));
+        let first_words = lines.filter_map(|line| line.split_whitespace().next());
+        let names: Vec<_> = first_words.filter(|word| *word != "--").collect();
+        assert_eq!(names, COLUMNS.map(|column| column.name));
+    }
 }
