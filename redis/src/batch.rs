@@ -19,9 +19,16 @@ use redis::Value;
 use crate::client::error::CallError;
 use crate::client::{Call, Client, MAX_KEYS, Reply};
 use crate::record::{self, CallId};
-use crate::scripts::{ENSURE_DURABLE, SETTLE, Script};
+use crate::scripts::{ENSURE_DURABLE, GET, SETTLE, Script};
 
 pub(crate) type StoreResult<T> = Result<T, StoreError>;
+
+// The statuses of a key in a script's reply, as `formats.lua` defines them.
+const UNCHANGED: i64 = 0;
+const WRITTEN: i64 = 1;
+const BEHIND: i64 = 2;
+const FULL: i64 = 3;
+const COMPLETED_ON_FAST_PATH: i64 = 4;
 
 /// The record that a script found at a key, and whether the script replaced it.
 pub(crate) struct Observed {
@@ -30,6 +37,12 @@ pub(crate) struct Observed {
     pub(crate) now: Timestamp,
     /// Everything that the server wrote before this time, in microseconds, is known to be durable.
     durable_before: u64,
+}
+
+/// An outcome or an accepted job that may not be durable yet.
+struct Unconfirmed {
+    is_outcome: bool,
+    generation: Fence,
 }
 
 impl Observed {
@@ -41,30 +54,31 @@ impl Observed {
     /// Returns the response that `einmal::claim::state` computed, provided that the script agreed on whether to
     /// write.
     pub(crate) fn verify_change<T>(&self, key: &DedupKey, (change, response): (Change, T)) -> StoreResult<T> {
-        match (change != Change::Keep) == self.is_written {
-            true => Ok(response),
-            false => Err(StoreError::new(
-                StoreErrorKind::Misuse,
-                "the script in Redis made a decision that contradicts Einmal's state machine",
-            )
-            .with_key(key)),
+        let should_write = change != Change::Keep;
+        if should_write != self.is_written {
+            let problem = "the script in Redis made a decision that contradicts Einmal's state machine";
+            return Err(StoreError::new(StoreErrorKind::Misuse, problem).with_key(key));
         }
+        Ok(response)
     }
 
-    /// Returns `(is_outcome, generation)` if the record is an outcome or an accepted job that may not be durable yet.
-    fn unconfirmed(&self) -> Option<(bool, Fence)> {
+    fn unconfirmed(&self) -> Option<Unconfirmed> {
         let record = self.record.as_ref()?;
-        let (written_at, is_outcome) = match &record.phase {
-            Phase::Completed(outcome) => (outcome.at, true),
-            Phase::Failed(failed) => (failed.at, true),
+        let written_at = match &record.phase {
+            Phase::Completed(outcome) => outcome.at,
+            Phase::Failed(failed) => failed.at,
             // An accepted record has no write time, so it is computed from the expiry.
             _ if record.is_accepted() => {
                 let written = record.expires_at.since(Timestamp::MIN.after(UNTIL_OUTCOME));
-                (Timestamp::MIN.after(written), false)
+                Timestamp::MIN.after(written)
             }
             _ => return None,
         };
-        (written_at.as_micros() >= self.durable_before).then_some((is_outcome, record.generation))
+        if written_at.as_micros() < self.durable_before {
+            return None;
+        }
+        let is_outcome = matches!(record.phase, Phase::Completed(_) | Phase::Failed(_));
+        Some(Unconfirmed { is_outcome, generation: record.generation })
     }
 
     pub(crate) fn is_unconfirmed(&self) -> bool {
@@ -73,16 +87,15 @@ impl Observed {
 
     /// Waits until the record is durable. No caller may learn of an outcome or an acceptance before that.
     pub(crate) async fn ensure_durable(&self, client: &Client, key: &DedupKey) -> StoreResult<()> {
-        let Some((is_outcome, generation)) = self.unconfirmed() else { return Ok(()) };
+        let Some(Unconfirmed { is_outcome, generation }) = self.unconfirmed() else { return Ok(()) };
         let argument =
             [&record::NO_GROUP[..], &[is_outcome.into()], &generation.get().to_be_bytes()].concat();
-        match call_one(client, &ENSURE_DURABLE, key, argument, true).await?.is_written {
-            true => Ok(()),
-            false => {
-                Err(StoreError::new(StoreErrorKind::Unavailable, "the record was lost before it was durable")
-                    .with_key(key))
-            }
+        let found = write_one(client, &ENSURE_DURABLE, key, argument).await?;
+        if !found.is_written {
+            let problem = "the record was lost before it was durable";
+            return Err(StoreError::new(StoreErrorKind::Unavailable, problem).with_key(key));
         }
+        Ok(())
     }
 }
 
@@ -104,59 +117,77 @@ impl KeyResult {
 
 /// Decodes one result per key, from the format of `key_result` in `record.lua` or from an `MGET`.
 pub(crate) fn key_results<'a>(
-    reply: Result<Reply, CallError>,
+    mut reply: Result<Reply, CallError>,
     keys: impl Iterator<Item = &'a DedupKey>,
 ) -> impl Iterator<Item = StoreResult<KeyResult>> {
-    let mut reply =
-        reply.map(|Reply { now, durable_before, values }| (now, durable_before, values.into_iter()));
+    let mut values = match &mut reply {
+        Ok(reply) => std::mem::take(&mut reply.values).into_iter(),
+        Err(_) => Vec::new().into_iter(),
+    };
     keys.map(move |key| {
-        let (now, durable_before, values) = reply.as_mut().map_err(|failure| failure.error.clone())?;
-        let read = |value: &Value| match value {
-            Value::BulkString(bytes) => record::read(bytes).map(Some).ok_or_else(|| undecodable(key)),
-            _ => Err(CallError::unexpected_reply().error),
-        };
-        // The integers are the statuses in `formats.lua`: unchanged, written, behind, full, and completed on the fast
-        // path.
-        let (record, is_written) = match &values.next().ok_or_else(|| CallError::unexpected_reply().error)? {
-            Value::Nil | Value::Int(0) => (None, false),
-            Value::Int(1) => (None, true),
-            Value::Int(2) => return Ok(KeyResult::Behind),
-            Value::Int(3) => {
-                let problem = "Redis has reached its `maxmemory` and accepts no new keys";
-                return Err(StoreError::new(StoreErrorKind::Full, problem).with_key(key));
-            }
-            Value::Int(4) => return Ok(KeyResult::CompletedOnFastPath),
-            Value::Array(replaced) => (read(replaced.first().unwrap_or(&Value::Nil))?, true),
-            unchanged => (read(unchanged)?, false),
-        };
-        Ok(KeyResult::Observed(Observed {
-            record,
-            is_written,
-            now: Timestamp::from_micros(*now),
-            durable_before: *durable_before,
-        }))
+        let reply = reply.as_ref().map_err(|failure| failure.error.clone())?;
+        let value = values.next().ok_or_else(|| CallError::unexpected_reply().error)?;
+        key_result(reply, key, &value)
     })
+}
+
+fn key_result(reply: &Reply, key: &DedupKey, value: &Value) -> StoreResult<KeyResult> {
+    let read = |value: &Value| match value {
+        Value::BulkString(bytes) => record::read(bytes).ok_or_else(|| undecodable(key)),
+        _ => Err(CallError::unexpected_reply().error),
+    };
+    let now = Timestamp::from_micros(reply.now);
+    let absent = Observed { record: None, is_written: false, now, durable_before: reply.durable_before };
+    let observed = match value {
+        Value::Nil | Value::Int(UNCHANGED) => absent,
+        Value::Int(WRITTEN) => Observed { is_written: true, ..absent },
+        Value::Int(BEHIND) => return Ok(KeyResult::Behind),
+        Value::Int(FULL) => {
+            let problem = "Redis has reached its `maxmemory` and accepts no new keys";
+            return Err(StoreError::new(StoreErrorKind::Full, problem).with_key(key));
+        }
+        Value::Int(COMPLETED_ON_FAST_PATH) => return Ok(KeyResult::CompletedOnFastPath),
+        Value::Array(replaced) => {
+            let record = read(replaced.first().unwrap_or(&Value::Nil))?;
+            Observed { record: Some(record), is_written: true, ..absent }
+        }
+        unchanged => Observed { record: Some(read(unchanged)?), ..absent },
+    };
+    Ok(KeyResult::Observed(observed))
 }
 
 pub(crate) fn undecodable(key: &DedupKey) -> StoreError {
     StoreError::new(StoreErrorKind::Undecodable, "the record can't be read").with_key(key)
 }
 
-/// Runs `script` for a single key. If `is_durable` is set, the reply waits until the script's writes are durable.
-pub(crate) async fn call_one(
+/// Reads the record of a single key.
+pub(crate) async fn read_one(client: &Client, key: &DedupKey) -> StoreResult<Observed> {
+    call_one(client, Call::new(&GET, /* is_durable */ false), key, Vec::new()).await
+}
+
+/// Runs `script` for a single key, and waits until its writes are durable.
+pub(crate) async fn write_one(
     client: &Client,
     script: &'static Script,
     key: &DedupKey,
     argument: Vec<u8>,
-    is_durable: bool,
 ) -> StoreResult<Observed> {
-    let mut call = Call::new(script, is_durable);
+    call_one(client, Call::new(script, /* is_durable */ true), key, argument).await
+}
+
+async fn call_one(
+    client: &Client,
+    mut call: Call,
+    key: &DedupKey,
+    argument: Vec<u8>,
+) -> StoreResult<Observed> {
     call.put_key(|name| client.keys.put_record(key, name));
     call.argument(argument);
-    key_results(client.call(call).await, [key].into_iter())
-        .next()
-        .ok_or_else(|| CallError::unexpected_reply().error)??
-        .into_observed()
+    let reply = client.call(call).await;
+    match key_results(reply, [key].into_iter()).next() {
+        Some(result) => result?.into_observed(),
+        None => Err(CallError::unexpected_reply().error),
+    }
 }
 
 /// A request for one key that is sent in batches: a claim, or a write to a claimed key.
@@ -186,63 +217,99 @@ pub(crate) async fn send_all<T: BatchItem>(client: &Client, items: &[T]) -> Vec<
 }
 
 async fn send_in_rounds<T: BatchItem>(client: &Client, items: &[T]) -> Vec<StoreResult<T::Response>> {
-    let slot = |item: &T| if client.is_cluster { client.slot(&client.keys.record(item.key())) } else { 0 };
-    let mut remaining: Vec<_> =
-        items.iter().enumerate().map(|(index, item)| (index, slot(item), item)).collect();
+    let slot_of = |item: &T| if client.is_cluster { client.slot(&client.keys.record(item.key())) } else { 0 };
+    let mut unsent: Vec<_> =
+        items.iter().enumerate().map(|(index, item)| Unsent { index, slot: slot_of(item), item }).collect();
     let mut groups = Groups::default();
     let mut responses: Vec<_> = items.iter().map(|_| Ok(T::BEHIND)).collect();
-    while !remaining.is_empty() {
-        let mut calls = BTreeMap::<u16, (Vec<usize>, Vec<&T>)>::new();
-        // `slot_by_group` holds the slot in which each group continues, or `None` once one of its items has to wait
-        // for the next round.
-        let mut slot_by_group = HashMap::new();
-        let mut waiting = Vec::new();
-        remaining.retain(|&(index, slot, item)| {
-            if groups.is_behind(item.group()) {
-                return false;
-            }
-            let (indexes, call) = calls.entry(slot).or_default();
-            let can_join_call = item
-                .group()
-                .is_none_or(|group| *slot_by_group.entry(group).or_insert(Some(slot)) == Some(slot));
-            if can_join_call && call.len() < MAX_KEYS && !waiting.contains(&item.key()) {
-                indexes.push(index);
-                call.push(item);
-                return false;
-            }
-            slot_by_group.extend(item.group().map(|group| (group, None)));
-            waiting.extend((call.len() < MAX_KEYS).then_some(item.key()));
-            true
-        });
-        calls.retain(|_, (indexes, _)| !indexes.is_empty());
-        let replies = join_all(calls.values().map(|(_, call)| T::send(client, call))).await;
-        for ((indexes, call), replies) in calls.values().zip(replies) {
-            for ((index, item), response) in indexes.iter().zip(call).zip(replies) {
+    while !unsent.is_empty() {
+        // The items of a group that could not proceed keep the response `BEHIND`.
+        unsent.retain(|unsent| !groups.is_behind(unsent.item.group()));
+        let mut round = Round::new();
+        unsent.retain(|unsent| !round.try_add(unsent));
+        round.calls.retain(|_, call| !call.items.is_empty());
+        let replies = join_all(round.calls.values().map(|call| T::send(client, &call.items))).await;
+        for (call, reply) in round.calls.values().zip(replies) {
+            for ((index, item), response) in call.indexes.iter().zip(&call.items).zip(reply) {
                 T::observe(&mut groups, item.group(), &response);
-                responses
-                    .get_mut(*index)
-                    .into_iter()
-                    .zip([response])
-                    .for_each(|(target, response)| *target = response);
+                if let Some(target) = responses.get_mut(*index) {
+                    *target = response;
+                }
             }
         }
     }
     responses
 }
 
-/// A write, and whether it waits for durability.
-pub(crate) struct Settle(pub(crate) SettleRequest, pub(crate) bool);
+struct Unsent<'a, T> {
+    /// The index of its response.
+    index: usize,
+    slot: u16,
+    item: &'a T,
+}
+
+/// The calls that are sent concurrently, at most one for each slot.
+struct Round<'a, T> {
+    calls: BTreeMap<u16, SlotCall<'a, T>>,
+    /// The slot in which each group continues, or `None` once one of its items has to wait for the next round.
+    slot_by_group: HashMap<u32, Option<u16>>,
+    /// The keys of the items that wait for the next round although their call has capacity. Later items with these
+    /// keys must not overtake them.
+    waiting_keys: Vec<&'a DedupKey>,
+}
+
+struct SlotCall<'a, T> {
+    items: Vec<&'a T>,
+    /// The index of each item's response.
+    indexes: Vec<usize>,
+}
+
+impl<'a, T: BatchItem> Round<'a, T> {
+    fn new() -> Self {
+        Self { calls: BTreeMap::new(), slot_by_group: HashMap::new(), waiting_keys: Vec::new() }
+    }
+
+    /// Adds an item to the call of its slot. Returns `false` if it has to wait for the next round.
+    fn try_add(&mut self, &Unsent { index, slot, item }: &Unsent<'a, T>) -> bool {
+        let call =
+            self.calls.entry(slot).or_insert_with(|| SlotCall { items: Vec::new(), indexes: Vec::new() });
+        let has_capacity = call.items.len() < MAX_KEYS;
+        let follows_its_group = match item.group() {
+            Some(group) => *self.slot_by_group.entry(group).or_insert(Some(slot)) == Some(slot),
+            None => true,
+        };
+        if follows_its_group && has_capacity && !self.waiting_keys.contains(&item.key()) {
+            call.items.push(item);
+            call.indexes.push(index);
+            return true;
+        }
+        if let Some(group) = item.group() {
+            self.slot_by_group.insert(group, None);
+        }
+        if has_capacity {
+            self.waiting_keys.push(item.key());
+        }
+        false
+    }
+}
+
+/// A write to a claimed key.
+pub(crate) struct Settle {
+    pub(crate) request: SettleRequest,
+    /// Whether the response waits until the write is durable.
+    pub(crate) is_durable: bool,
+}
 
 impl BatchItem for Settle {
     type Response = SettleAnswer;
     const BEHIND: SettleAnswer = SettleAnswer::Refused(Refusal::Behind);
 
     fn key(&self) -> &DedupKey {
-        &self.0.claim.key
+        &self.request.claim.key
     }
 
     fn group(&self) -> Option<u32> {
-        self.0.group
+        self.request.group
     }
 
     fn observe(groups: &mut Groups, group: Option<u32>, response: &StoreResult<SettleAnswer>) {
@@ -250,13 +317,17 @@ impl BatchItem for Settle {
     }
 
     async fn send(client: &Client, items: &[&Self]) -> Vec<StoreResult<SettleAnswer>> {
-        let mut call = Call::new(&SETTLE, items.iter().any(|item| item.1));
+        let is_durable = items.iter().any(|item| item.is_durable);
+        let mut call = Call::new(&SETTLE, is_durable);
         let call_id = CallId::new();
         for item in items {
             call.put_key(|name| client.keys.put_record(item.key(), name));
-            call.put_argument(|bytes| record::put_settle(&item.0, call_id, client.config.max_value, bytes));
+            call.put_argument(|bytes| {
+                record::put_settle(&item.request, call_id, client.config.max_value, bytes)
+            });
         }
-        settle_responses(client, client.call(call).await, items.iter().map(|item| &item.0))
+        let reply = client.call(call).await;
+        settle_responses(client, reply, items.iter().map(|item| &item.request))
     }
 }
 
@@ -265,24 +336,29 @@ pub(crate) fn settle_responses<'a>(
     reply: Result<Reply, CallError>,
     requests: impl Iterator<Item = &'a SettleRequest> + Clone,
 ) -> Vec<StoreResult<SettleAnswer>> {
-    let response = |(SettleRequest { claim, verb: transition, .. }, result): (
-        &SettleRequest,
-        StoreResult<KeyResult>,
-    )| match result? {
-        KeyResult::Observed(found) => found.verify_change(
-            &claim.key,
-            state::settle(found.record.as_ref(), claim, transition, found.now, client.config.max_value),
-        ),
-        KeyResult::Behind => Ok(Settle::BEHIND),
-        KeyResult::CompletedOnFastPath => Ok(SettleAnswer::Applied(Standing::Completed)),
-    };
     let keys = requests.clone().map(|request| &request.claim.key);
-    let responses: Vec<_> = requests.clone().zip(key_results(reply, keys)).map(response).collect();
+    let results = requests.clone().zip(key_results(reply, keys));
+    let responses: Vec<_> =
+        results.map(|(request, result)| settle_response(client, request, result?)).collect();
     let is_outcome = |response: &StoreResult<SettleAnswer>| {
         matches!(response, Ok(SettleAnswer::Applied(Standing::Completed | Standing::DeadLettered)))
     };
-    if let Some((request, _)) = requests.zip(&responses).filter(|(_, response)| is_outcome(response)).last() {
+    let outcomes = requests.zip(&responses).filter(|(_, response)| is_outcome(response));
+    if let Some((request, _)) = outcomes.last() {
         client.remember_outcome(&request.claim);
     }
     responses
+}
+
+fn settle_response(client: &Client, request: &SettleRequest, result: KeyResult) -> StoreResult<SettleAnswer> {
+    let SettleRequest { claim, verb: transition, .. } = request;
+    match result {
+        KeyResult::Observed(found) => {
+            let expected =
+                state::settle(found.record.as_ref(), claim, transition, found.now, client.config.max_value);
+            found.verify_change(&claim.key, expected)
+        }
+        KeyResult::Behind => Ok(Settle::BEHIND),
+        KeyResult::CompletedOnFastPath => Ok(SettleAnswer::Applied(Standing::Completed)),
+    }
 }

@@ -36,7 +36,7 @@ pub(crate) async fn step(client: &Client, mut request: ExpireRequest) -> StoreRe
 
     let completed_by = record::micros(request.completed_by.since(Timestamp::MIN));
     let argument = [&record::NO_GROUP[..], &completed_by.to_be_bytes()].concat();
-    let calls = records.iter().map(|(key, _)| batch::call_one(client, &EXPIRE, key, argument.clone(), true));
+    let calls = records.iter().map(|(key, _)| batch::write_one(client, &EXPIRE, key, argument.clone()));
     for ((key, _), found) in records.iter().zip(join_all(calls).await) {
         let found = found?;
         page.expired += u64::from(found.verify_change(key, request.decide(found.record.as_ref()))?);

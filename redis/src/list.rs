@@ -12,7 +12,6 @@ use redis::cmd;
 use crate::batch::{self, Observed, StoreResult};
 use crate::client::Client;
 use crate::client::error::CallError;
-use crate::scripts::GET;
 
 /// The `COUNT` argument of one `SCAN`.
 const SCAN_COUNT: usize = 500;
@@ -132,7 +131,7 @@ async fn matching_records(
     query: &RecordQuery,
     keys: Vec<DedupKey>,
 ) -> StoreResult<Vec<(DedupKey, Observed)>> {
-    let all = join_all(keys.iter().map(|key| batch::call_one(client, &GET, key, Vec::new(), false))).await;
+    let all = join_all(keys.iter().map(|key| batch::read_one(client, key))).await;
     let mut matching_records = Vec::new();
     for (key, found) in keys.into_iter().zip(all) {
         let found = match found {

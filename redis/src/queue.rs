@@ -438,7 +438,7 @@ impl QueueStore for RedisStore {
         };
         let tail = tail.ok_or_else(|| batch::undecodable(key))?;
         let argument = [&record::NO_GROUP[..], &generation.get().to_be_bytes(), &tail].concat();
-        let found = batch::call_one(&self.client, &ERASE, key, argument, true).await?;
+        let found = batch::write_one(&self.client, &ERASE, key, argument).await?;
         found.verify_change(key, state::erase_outcome(found.record.as_ref(), generation)).map(Some)
     }
 

@@ -21,7 +21,7 @@ use crate::client::check::Guarantees;
 use crate::client::error::CallError;
 use crate::client::monitor;
 use crate::config::{Placement, RedisConfig};
-use crate::scripts::{FORCE, FORGET, GET};
+use crate::scripts::{FORCE, FORGET};
 use crate::{expire, list, record};
 
 /// A Redis or Valkey store that any number of processes can share.
@@ -158,14 +158,15 @@ impl DedupStore for RedisStore {
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<StoreResult<SettleAnswer>> {
         let settle = |request: SettleRequest| {
             let is_durable = !matches!(request.verb, Transition::Started | Transition::Renew);
-            Settle(request, is_durable)
+            Settle { request, is_durable }
         };
         batch::send_all(&self.client, &requests.into_iter().map(settle).collect::<Vec<_>>()).await
     }
 
     async fn sync_starts(&self, claims: &[Claim]) -> StoreResult<()> {
         let started = |claim: &Claim| {
-            Settle(SettleRequest { claim: claim.clone(), verb: Transition::Started, group: None }, true)
+            let request = SettleRequest { claim: claim.clone(), verb: Transition::Started, group: None };
+            Settle { request, is_durable: true }
         };
         for (claim, response) in claims
             .iter()
@@ -183,7 +184,7 @@ impl DedupStore for RedisStore {
     }
 
     async fn get(&self, key: &DedupKey) -> StoreResult<Option<Record>> {
-        let mut found = batch::call_one(&self.client, &GET, key, Vec::new(), false).await?;
+        let mut found = batch::read_one(&self.client, key).await?;
         found.record.take_if(|record| record.is_expired(found.now));
         found.ensure_durable(&self.client, key).await?;
         Ok(found.record)
@@ -200,7 +201,7 @@ impl DedupStore for RedisStore {
     }
 
     async fn forget(&self, key: &DedupKey) -> StoreResult<ForgetAnswer> {
-        let found = batch::call_one(&self.client, &FORGET, key, Vec::new(), true).await?;
+        let found = batch::write_one(&self.client, &FORGET, key, Vec::new()).await?;
         found.verify_change(key, state::forget(found.record.as_ref(), found.now))
     }
 
@@ -210,7 +211,7 @@ impl DedupStore for RedisStore {
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> StoreResult<ForceAnswer> {
         let argument = [&record::NO_GROUP[..], &record::micros(retention).to_be_bytes()].concat();
-        let found = batch::call_one(&self.client, &FORCE, key, argument, true).await?;
+        let found = batch::write_one(&self.client, &FORCE, key, argument).await?;
         let response = found
             .verify_change(key, state::force(found.record.as_ref(), found.now, found.fence(), retention))?;
         if let ForceAnswer::Forced(generation) = response {
@@ -238,9 +239,7 @@ impl DedupStore for RedisStore {
                 cursor = (next != 0).then_some(next);
                 let keys: Vec<_> =
                     names.iter().filter_map(|name| client.keys.parse_record_name(name)).collect();
-                let all =
-                    join_all(keys.iter().map(|key| batch::call_one(client, &GET, key, Vec::new(), false)))
-                        .await;
+                let all = join_all(keys.iter().map(|key| batch::read_one(client, key))).await;
                 for (key, found) in keys.into_iter().zip(all) {
                     let found = match found {
                         // An undecodable record is reported when its key is claimed.
