@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use super::client::{
     CALL_TIMEOUT, CLOSE_TIMEOUT, EntryResults, PullError, PullErrorKind, Receipt, per_entry, with_timeout,
 };
-use super::held::{Batch, Grant, Sweep};
+use super::held::{Batch, Grant, Held, Sweep};
 use super::source::Consumer;
 use crate::clock::timeout;
 use crate::health::IssueKind;
@@ -42,23 +42,25 @@ pub(super) async fn run(consumer: Arc<Consumer>) {
         }
         consumer.client.close().await;
     };
-    if timeout(consumer.clock(), CLOSE_TIMEOUT, close).await.is_none() || !is_flushed {
+    let is_closed = timeout(consumer.clock(), CLOSE_TIMEOUT, close).await.is_some();
+    if !is_closed || !is_flushed {
         tracing::warn!(
             queue = %consumer.queue,
             "the broker did not confirm the last calls in time; their messages are redelivered after their deadlines"
         );
     }
-    [IssueKind::Acknowledgements, IssueKind::Deadlines, IssueKind::DeliveryLimit]
-        .into_iter()
-        .for_each(|kind| consumer.shared.health.issue(kind).clear());
+    for kind in [IssueKind::Acknowledgements, IssueKind::Deadlines, IssueKind::DeliveryLimit] {
+        consumer.shared.health.issue(kind).clear();
+    }
 }
 
+/// Starts each call when it is due, and returns once the worker has drained and no call is left.
 async fn send_due_calls(consumer: &Consumer) {
     let mut acks = FuturesUnordered::new();
     let mut extensions = FuturesUnordered::new();
     let mut requeues = FuturesUnordered::new();
     let mut swept_at = consumer.now();
-    let mut ack_failed_at = None;
+    let mut ack_issue = AckIssue { consumer, failed_at: None };
     loop {
         let now = consumer.now();
         let is_drained = consumer.drained.is_raised();
@@ -68,20 +70,16 @@ async fn send_due_calls(consumer: &Consumer) {
             swept_at = now;
             let sweep = consumer.held().sweep(now);
             report(consumer, sweep);
-            if ack_failed_at.take_if(|at| now >= *at + ACKS_ISSUE_DURATION).is_some() {
-                consumer.shared.health.issue(IssueKind::Acknowledgements).clear();
-            }
+            ack_issue.clear_if_old(now);
         }
         {
             let mut held = consumer.held();
-            let max_batch = held.subscription.max_batch;
             let deadline = held.subscription.deadline;
-            // A batch fills while the previous call is in flight, so batching needs no linger time.
-            while acks.len() < MAX_CALLS
-                && let count @ 1.. = held.acks.len().min(max_batch)
-                && (count == max_batch || acks.is_empty() || is_sweep_due)
-            {
-                acks.push(ack(consumer, held.acks.drain(..count).collect()));
+            while acks.len() < MAX_CALLS {
+                // A batch fills while the previous call is in flight, so batching needs no linger time.
+                let min_len = if acks.is_empty() || is_sweep_due { 1 } else { held.subscription.max_batch };
+                let Some(batch) = take_acks(&mut held, min_len) else { break };
+                acks.push(ack(consumer, batch));
             }
             if consumer.fetches_ended.is_raised() {
                 held.requeue_dropped();
@@ -107,10 +105,7 @@ async fn send_due_calls(consumer: &Consumer) {
             Some(()) = extensions.next() => {}
             Some(()) = requeues.next() => consumer.capacity_freed.notify_one(),
             Some(error) = acks.next() => {
-                let queue = &consumer.queue;
-                let reason = error.map(|error| format!("messages of {queue:?} can't be acknowledged: {error}"));
-                ack_failed_at = reason.as_ref().map(|_| now);
-                consumer.shared.health.issue(IssueKind::Acknowledgements).set_degraded(reason);
+                ack_issue.record(error, now);
                 consumer.capacity_freed.notify_one();
             }
             () = consumer.drained.raised(), if !is_drained => {}
@@ -120,7 +115,42 @@ async fn send_due_calls(consumer: &Consumer) {
     }
 }
 
-fn report(consumer: &Consumer, Sweep { expired, newly_expired, on_last_delivery, extension_error }: Sweep) {
+/// Takes the next batch of acknowledgements, unless it would have fewer than `min_len`.
+fn take_acks(held: &mut Held, min_len: usize) -> Option<Vec<Grant>> {
+    let count = held.acks.len().min(held.subscription.max_batch);
+    if count == 0 || count < min_len {
+        return None;
+    }
+    Some(held.acks.drain(..count).collect())
+}
+
+/// The health issue of failing acknowledgements.
+struct AckIssue<'a> {
+    consumer: &'a Consumer,
+    /// When the latest call failed, or `None` if the issue is clear.
+    failed_at: Option<Duration>,
+}
+
+impl AckIssue<'_> {
+    /// Records the end of a call, with its error if it had one.
+    fn record(&mut self, error: Option<PullError>, now: Duration) {
+        let queue = &self.consumer.queue;
+        self.failed_at = error.is_some().then_some(now);
+        let reason = error.map(|error| format!("messages of {queue:?} can't be acknowledged: {error}"));
+        self.consumer.shared.health.issue(IssueKind::Acknowledgements).set_degraded(reason);
+    }
+
+    fn clear_if_old(&mut self, now: Duration) {
+        if self.failed_at.is_some_and(|at| now >= at + ACKS_ISSUE_DURATION) {
+            self.failed_at = None;
+            self.consumer.shared.health.issue(IssueKind::Acknowledgements).clear();
+        }
+    }
+}
+
+/// Updates the metric and the health issues of the messages' deadlines.
+fn report(consumer: &Consumer, sweep: Sweep) {
+    let Sweep { expired, newly_expired, on_last_delivery, extension_error } = sweep;
     let health = &consumer.shared.health;
     let queue = &consumer.queue;
     metrics::counter!(names::PULL_EXPIRED, "broker" => consumer.client.broker(), "queue" => queue.clone())
@@ -152,10 +182,12 @@ async fn call(
     time_left: Duration,
     request: impl Future<Output = EntryResults>,
 ) -> Vec<Result<(), PullError>> {
-    let limit =
-        (consumer.held().subscription.deadline / 4).clamp(MIN_CALL_TIMEOUT, CALL_TIMEOUT).min(time_left);
-    let results = per_entry(with_timeout(consumer.clock(), limit, request).await, count);
-    consumer.count_call(name, results.iter().find_map(|result| result.as_ref().err()));
+    let quarter_of_deadline = consumer.held().subscription.deadline / 4;
+    let limit = quarter_of_deadline.clamp(MIN_CALL_TIMEOUT, CALL_TIMEOUT).min(time_left);
+    let response = with_timeout(consumer.clock(), limit, request).await;
+    let results = per_entry(response, count);
+    let first_error = results.iter().find_map(|result| result.as_ref().err());
+    consumer.count_call(name, first_error);
     results
 }
 
@@ -165,7 +197,9 @@ async fn ack(consumer: &Consumer, batch: Vec<Grant>) -> Option<PullError> {
     let results = call(consumer, "ack", batch.len(), Duration::MAX, consumer.client.ack(&receipts)).await;
     let mut last_error = None;
     for (grant, result) in batch.into_iter().zip(results) {
-        if let Some(error) = result.err().filter(|error| error.kind() != PullErrorKind::Expired) {
+        if let Err(error) = result
+            && error.kind() != PullErrorKind::Expired
+        {
             last_error = Some(error);
             if consumer.now() < grant.expires_at {
                 consumer.held().failed_acks.push(grant);
@@ -175,25 +209,26 @@ async fn ack(consumer: &Consumer, batch: Vec<Grant>) -> Option<PullError> {
     last_error
 }
 
-async fn extend(
-    consumer: &Consumer,
-    Batch { entries, time_left }: Batch<(u64, Receipt)>,
-    deadline: Duration,
-) {
+/// Moves the deadline of each entry, which is the number of a held message and its receipt.
+async fn extend(consumer: &Consumer, batch: Batch<(u64, Receipt)>, deadline: Duration) {
+    let Batch { entries, time_left } = batch;
     let receipts: Vec<_> = entries.iter().map(|(_, receipt)| Arc::clone(receipt)).collect();
     let sent_at = consumer.now();
-    let results =
-        call(consumer, "extend", entries.len(), time_left, consumer.client.extend(&receipts, deadline)).await;
+    let request = consumer.client.extend(&receipts, deadline);
+    let results = call(consumer, "extend", entries.len(), time_left, request).await;
     let mut held = consumer.held();
     for (entry, result) in entries.into_iter().zip(results) {
         held.record_extension(entry, result, deadline, sent_at);
     }
 }
 
+/// Requeues each entry, which is a receipt and its delay.
+///
 /// A requeue is never retried. If only its response was lost, another worker may have the message by now.
-async fn requeue(consumer: &Consumer, Batch { entries, time_left }: Batch<(Receipt, Duration)>) {
-    let results =
-        call(consumer, "requeue", entries.len(), time_left, consumer.client.requeue(&entries)).await;
+async fn requeue(consumer: &Consumer, batch: Batch<(Receipt, Duration)>) {
+    let Batch { entries, time_left } = batch;
+    let request = consumer.client.requeue(&entries);
+    let results = call(consumer, "requeue", entries.len(), time_left, request).await;
     if let Some(error) = results.into_iter().find_map(Result::err) {
         log_repeated!(warn, consumer.shared.flow.client.repeats, error;
             queue = %consumer.queue, %error, "a requeue failed; the message is redelivered after its deadline");
