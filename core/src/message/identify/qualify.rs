@@ -25,8 +25,10 @@ pub(super) fn with_retry_count(
         IdSource::Header(name) | IdSource::DebeziumOutbox(name) => {
             // On RabbitMQ, MassTransit also puts its ID into the `message-id` property, which is tried first.
             let is_property = name.eq_ignore_ascii_case("message-id");
-            celery_retry_count(&id, delivery)
-                .or_else(|| is_property.then(|| mass_transit_retry_count(delivery, reader))?)
+            match celery_retry_count(&id, delivery) {
+                None if is_property => mass_transit_retry_count(delivery, reader),
+                count => count,
+            }
         }
         _ => None,
     };
@@ -41,7 +43,8 @@ pub(super) fn with_retry_count(
 pub(super) fn with_topic(id: &MessageId, delivery: &Delivery) -> Result<MessageId, InvalidId> {
     let position = delivery.position();
     let kind = if position.offset().is_some() { "topic" } else { "queue" };
-    hash_if_too_long(&format!("{kind}:{}:{}:{}", position.source().len(), position.source(), id.as_str()))
+    let name = position.source();
+    hash_if_too_long(&format!("{kind}:{}:{name}:{}", name.len(), id.as_str()))
 }
 
 /// Derives the ID of the event at `index` from the ID of its message.
@@ -57,39 +60,51 @@ pub(super) fn hash_if_too_long(id: &str) -> Result<MessageId, InvalidId> {
     }
 }
 
+/// Returns Celery's retry count, or `None` unless the message is a task and `id` is the ID of that task.
 fn celery_retry_count(id: &MessageId, delivery: &Delivery) -> Option<u64> {
-    header(delivery, "task")?;
-    header(delivery, "id").filter(|task| *task == id.as_str())?;
+    let is_task = header(delivery, "task").is_some();
+    if !is_task || header(delivery, "id") != Some(id.as_str()) {
+        return None;
+    }
     header(delivery, "retries")?.parse().ok()
 }
 
-/// Returns MassTransit's redelivery count, or `None` if MassTransit has already given the retry a new ID
-/// (`MT-OriginalMessageId` is set).
+/// Returns MassTransit's redelivery count, from the message's headers or else from those in its JSON envelope.
 fn mass_transit_retry_count(delivery: &Delivery, reader: &mut PayloadReader) -> Option<u64> {
     #[derive(serde::Deserialize)]
     struct Envelope {
         #[serde(default)]
         headers: Value,
     }
-    let count = |envelope_headers: &Value| {
-        let read = |name| {
-            header(delivery, name)
-                .map(str::to_owned)
-                .or_else(|| Some(envelope_headers.get(name)?.to_string()))
-        };
-        let count = read("MT-Redelivery-Count").filter(|_| read("MT-OriginalMessageId").is_none())?;
-        count.trim_matches('"').parse().ok().filter(|count| *count != 0)
-    };
-    let count_from_headers = count(&Value::Null);
+    let without_envelope = redelivery_count(delivery, &Value::Null);
+    if !is_envelope(delivery) {
+        return without_envelope;
+    }
     // The envelope matters only if it changes the count. Otherwise, skipping the payload needs no warning.
-    let differing_envelope_count =
-        |envelope: Envelope| Some(count(&envelope.headers)).filter(|count| *count != count_from_headers);
-    is_envelope(delivery)
-        .then(|| reader.find(delivery, differing_envelope_count))
-        .flatten()
-        .unwrap_or(count_from_headers)
+    let changed_count = |envelope: Envelope| {
+        let with_envelope = redelivery_count(delivery, &envelope.headers);
+        if with_envelope == without_envelope { None } else { Some(with_envelope) }
+    };
+    reader.find(delivery, changed_count).unwrap_or(without_envelope)
 }
 
+/// Returns `MT-Redelivery-Count`, or `None` if it is zero, or if MassTransit has already given the retry a new ID.
+fn redelivery_count(delivery: &Delivery, envelope_headers: &Value) -> Option<u64> {
+    let read = |name| match header(delivery, name) {
+        Some(text) => Some(text.to_owned()),
+        None => envelope_headers.get(name).map(Value::to_string),
+    };
+    let text = read("MT-Redelivery-Count")?;
+    let has_new_id = read("MT-OriginalMessageId").is_some();
+    if has_new_id {
+        return None;
+    }
+    // In the envelope, it can be a JSON number or a JSON string.
+    let count = text.trim_matches('"').parse().ok()?;
+    if count == 0 { None } else { Some(count) }
+}
+
+/// Returns the last value of the header `name`, if that value is text.
 fn header<'a>(delivery: &'a Delivery, name: &'a str) -> Option<&'a str> {
     std::str::from_utf8(delivery.header(name).flatten().last()?).ok()
 }
