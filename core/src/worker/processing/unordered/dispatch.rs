@@ -41,11 +41,17 @@ impl Unordered {
                 continue;
             }
 
+            // The slots of several messages are merged, so the capacity is taken apart.
+            let RunCapacity {
+                handler_slot: FairPermit { share, permit: mut slots },
+                batch_slot: _batch_slot,
+                mut admission,
+                isolation_permit,
+                ..
+            } = capacity;
             if self.shared.handler.commits_on_server() {
                 self.wait_for_slots(ready.len()).await;
             }
-            let RunCapacity { mut admission, handler_slot, isolation_permit, .. } = capacity;
-            let FairPermit { share, permit: mut slots } = handler_slot;
             self.add_free_slots(&mut slots, ready.len());
             let count = admission.extend_to(slots.num_permits().min(ready.len()));
             let items = ready.drain(..count).collect();
