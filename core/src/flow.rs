@@ -13,7 +13,8 @@
 //! The `handle` function drives one `message` through steps 2 and 3, and ends with a `disposition`. All steps call the
 //! store through `store_client`. `modes` implements `Observe` and `Off`, and `reports` has the spans and health issues.
 //!
-//! In this module, "settle" means an ack or offset commit to the broker, and "write" means a call to the store.
+//! In this module, "settle" means letting the adapter ack a message or commit its offset, and "write" means a call to
+//! the store. A "key" is the scoped ID of a message, and not its ordering key.
 
 pub(crate) mod admission;
 pub(crate) mod claim;
@@ -49,7 +50,7 @@ use crate::store::tx_capacity::{TxCapacity, TxShare};
 pub(crate) use admission::window::{BatchSlot, Window};
 pub(crate) use claim::lease::{Lease, Write, placeholder_claim};
 pub(crate) use claim::renewal::Leases;
-pub(crate) use claim::unclaimed::{dispose, reject, settle_duplicate};
+pub(crate) use claim::unclaimed::{count_duplicate, dispose, reject};
 pub(crate) use execution::attempt::AttemptError;
 pub(crate) use execution::isolation::IsolationPermit;
 pub(crate) use execution::start::Starter;

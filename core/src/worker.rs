@@ -7,8 +7,8 @@
 // 1. `input` yields it, from an adapter. With a format, it is first turned into events.
 // 2. `intake` receives it, within the worker's limits, and wraps it as an `InFlight`.
 // 3. `processing` passes it to the flow in its order, stores its outcome and settles it.
-// 4. If it can't finish yet, `wait` delays it, and step 3 is repeated. With durable retries, `stored` moves it
-//    into the store instead, and later returns it to step 2. Jobs come from there too.
+// 4. If it can't finish yet, `wait` delays it, and stage 3 is repeated. With durable retries, `stored` moves it
+//    into the store instead, and later returns it to stage 2. Jobs come from there too.
 //
 // `builder` and `lifecycle` start and stop the worker, `reports` has its health, and `operator_agent` is its side of
 // the operator tools.

@@ -64,7 +64,7 @@ impl<'a> Subject<'a> {
         }
     }
 
-    pub(super) fn key(self) -> Option<&'a DedupKey> {
+    pub(super) fn dedup_key(self) -> Option<&'a DedupKey> {
         self.identity().map(|identity| &identity.key)
     }
 
@@ -88,8 +88,8 @@ pub(crate) struct Starting {
     pub(crate) permit: IsolationPermit,
 }
 
-/// Claims `subjects` and returns one result for each. In strict order, it stops after the first subject without a
-/// key.
+/// Claims `subjects` and returns one result for each. In strict order, it stops after the first subject without an
+/// ID.
 pub(crate) async fn many(
     flow: &Flow,
     mode: Mode,
@@ -141,7 +141,7 @@ async fn request_claims(
     order: Order,
     starting: Option<Starting>,
 ) -> Vec<Claimed> {
-    let subjects = if order == Order::Strict { up_to_first_keyless(subjects) } else { subjects };
+    let subjects = if order == Order::Strict { up_to_first_without_id(subjects) } else { subjects };
     let fail_all = |error: StoreError| subjects.iter().map(|_| Err(NoLease::Error(error.clone()))).collect();
     if let Err(error) = check_capacity(flow, mode, subjects).await {
         return fail_all(error);
@@ -172,7 +172,7 @@ async fn request_claims(
     let mut responses = responses.into_iter();
     let mut kinds = kinds.into_iter();
     let to_lease = |(index, &subject): (usize, &Subject<'_>)| {
-        let response = if subject.key().is_some() { responses.next() } else { None };
+        let response = if subject.dedup_key().is_some() { responses.next() } else { None };
         let claim = match response {
             Some(response) => granted(flow, response),
             None => Err(NoLease::StoreNotCalled),
@@ -203,13 +203,13 @@ async fn request_claims(
     claims
 }
 
-/// Returns the subjects up to and including the first that has no key.
-fn up_to_first_keyless<'a, 'b>(subjects: &'a [Subject<'b>]) -> &'a [Subject<'b>] {
-    let first_keyless = subjects.iter().position(|subject| subject.key().is_none());
-    first_keyless.and_then(|last| subjects.get(..=last)).unwrap_or(subjects)
+/// Returns the subjects up to and including the first that has no ID.
+fn up_to_first_without_id<'a, 'b>(subjects: &'a [Subject<'b>]) -> &'a [Subject<'b>] {
+    let first_without_id = subjects.iter().position(|subject| subject.dedup_key().is_none());
+    first_without_id.and_then(|last| subjects.get(..=last)).unwrap_or(subjects)
 }
 
-/// Returns a request for each subject that has a key. Those of the first `started_count` subjects are marked as started.
+/// Returns a request for each subject that has an ID. Those of the first `started_count` subjects are marked as started.
 fn build_requests(
     flow: &Flow,
     subjects: &[Subject<'_>],
@@ -276,7 +276,7 @@ async fn check_capacity(flow: &Flow, mode: Mode, subjects: &[Subject<'_>]) -> Re
 
 async fn is_single_duplicate(flow: &Flow, subjects: &[Subject<'_>]) -> bool {
     let [only] = subjects else { return false };
-    let Some(key) = only.key() else { return false };
+    let Some(key) = only.dedup_key() else { return false };
     let record = flow.client.get(key).await.ok().flatten();
     record.is_some_and(|record| matches!(record.phase, Phase::Completed(_) | Phase::Failed(_)))
 }
@@ -290,7 +290,8 @@ fn link_duplicates(subjects: &[Subject<'_>], claims: &mut [Claimed]) {
             continue;
         }
         let mut earlier_leases = earlier.iter_mut().flatten();
-        if let Some(original) = earlier_leases.rfind(|lease| Some(&lease.claim().key) == subject.key()) {
+        if let Some(original) = earlier_leases.rfind(|lease| Some(&lease.claim().key) == subject.dedup_key())
+        {
             let outcome = original.shared_outcome.get_or_insert_default();
             *claimed = Err(NoLease::Duplicate(Arc::clone(outcome)));
         }

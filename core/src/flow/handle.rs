@@ -56,7 +56,8 @@ pub(crate) async fn identify(
 pub(crate) enum Handled {
     /// The handler succeeded. Pass the completion to a writer, and settle the delivery once it is stored.
     Succeeded(Completion),
-    /// Nothing is left to store, and the delivery has this disposition.
+    /// Nothing is left to store, and the delivery has this disposition. This includes a success that its transaction
+    /// has committed.
     Decided(Disposition),
     /// A worker's handler did not start, and the claim is released. The message must queue for a new admission.
     HeldBack,

@@ -104,7 +104,7 @@ impl Message {
         self.identified.as_ref()?.as_ref().ok()
     }
 
-    pub(crate) fn key(&self) -> Option<&DedupKey> {
+    pub(crate) fn dedup_key(&self) -> Option<&DedupKey> {
         self.identity().map(|identity| &identity.key)
     }
 

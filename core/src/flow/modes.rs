@@ -69,7 +69,7 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
         (Err(NoLease::Behind | NoLease::Duplicate(_) | NoLease::SettledByBatch(_)), _) => return claimed,
         (Err(NoLease::Completed(_) | NoLease::Failed(_)), _) => Observation::Duplicate,
         (Err(NoLease::Conflict), _) => {
-            let key = subject.key().map(tracing::field::display);
+            let key = subject.dedup_key().map(tracing::field::display);
             tracing::warn!(
                 key,
                 position = at,
@@ -93,7 +93,7 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
     if mode == Mode::Observe && subject.message().is_none_or(Message::mark_observed) {
         flow.reports.observer.count(observation);
     }
-    match subject.key() {
+    match subject.dedup_key() {
         _ if observation == Observation::Run => claimed,
         Some(key) => Ok(Lease::unclaimed(flow, key.clone(), position, mode)),
         None => Ok(lease_without_key(flow, delivery)),

@@ -1,4 +1,4 @@
-//! Step 1: an adapter's source of deliveries, and the decoding of messages into events.
+//! Stage 1 of the worker: an adapter's source of deliveries, and the decoding of messages into events.
 
 pub(super) mod backups;
 pub(super) mod decode;

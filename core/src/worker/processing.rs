@@ -1,4 +1,4 @@
-//! Step 3: passes deliveries to the flow in their order, and settles each one once its outcome is durable.
+//! Stage 3 of the worker: passes deliveries to the flow in their order, and settles each one once its outcome is durable.
 
 pub(super) mod fair_semaphore;
 pub(super) mod key_gate;

@@ -63,7 +63,7 @@ pub(super) struct WaitState {
 /// hold the key. Call it right after the claim was refused. Later, the key may be released already, and the duplicate
 /// would seem to run in another process.
 pub(super) fn key_release_token(shared: &Shared, message: &Message) -> Option<CancellationToken> {
-    shared.flow.client.store.released(message.key()?)
+    shared.flow.client.store.released(message.dedup_key()?)
 }
 
 /// Settles `item`, or waits as `disposition` requires. Returns the item if it must be processed again. It may
@@ -152,7 +152,7 @@ pub(super) async fn settle_or_wait(
 /// message.
 fn describe_message(message: &Message) -> String {
     let position = message.delivery.position();
-    message.key().map_or_else(|| position.to_string(), |key| format!("{key} at {position}"))
+    message.dedup_key().map_or_else(|| position.to_string(), |key| format!("{key} at {position}"))
 }
 
 impl InFlight {
@@ -283,7 +283,7 @@ impl WaitState {
         if self.duplicate_wait >= shared.flow.policy.max_wait()
             && !std::mem::replace(&mut self.timed_out, true)
         {
-            let key = message.key().map(tracing::field::display);
+            let key = message.dedup_key().map(tracing::field::display);
             let position = message.delivery.position();
             tracing::warn!(
                 key,
@@ -304,7 +304,7 @@ impl WaitState {
         unsettled: Unsettled,
         was_claimed: bool,
     ) -> Option<Duration> {
-        let key = message.key().map(tracing::field::display);
+        let key = message.dedup_key().map(tracing::field::display);
         let position = message.delivery.position();
         let hold = |cause| shared.budget.hold(cause);
         if self.has_run && !matches!(unsettled, Unsettled::DeadLetter(_) | Unsettled::Cancelled) {

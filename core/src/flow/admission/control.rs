@@ -1,6 +1,6 @@
 //! Flow control: pauses, the circuit breaker and the rate limit decide when messages may start.
 //!
-//! A worker asks for an [`Admission`] before it claims, so a waiting message holds no claim and no run permit.
+//! A worker asks for an [`Admission`] before it claims, so a waiting message holds no claim and no isolation permit.
 //! The [start](crate::flow::execution::start) of its handler has the last word.
 
 mod admission;

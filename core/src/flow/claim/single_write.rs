@@ -227,7 +227,8 @@ impl SingleWrite {
         let mut remaining = subjects.iter().zip(kinds);
         let mut needs = Vec::with_capacity(requests.len());
         for (request, found) in requests.iter().zip(std::mem::take(&mut response.found)) {
-            let Some((subject, kind)) = remaining.find(|(subject, _)| subject.key() == Some(&request.key))
+            let Some((subject, kind)) =
+                remaining.find(|(subject, _)| subject.dedup_key() == Some(&request.key))
             else {
                 break;
             };

@@ -59,7 +59,7 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
     }
     let position = message.delivery.position();
     let retry_now = Disposition::Later { why: Later::InProgress, retry_after: Duration::ZERO };
-    let duplicate = |outcome| Disposition::Settle(settle_duplicate(flow, message, outcome));
+    let duplicate = |outcome| Disposition::Settle(count_duplicate(flow, message, outcome));
     let reason = match unclaimed {
         NoLease::Completed(outcome) => return duplicate(outcome),
         NoLease::Duplicate(outcome) => return outcome.get().cloned().map_or(retry_now, duplicate),
@@ -87,8 +87,8 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
     Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
 }
 
-/// Settles `message` as a duplicate of the durable `outcome`.
-pub(crate) fn settle_duplicate(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
+/// Reports `message` as a duplicate of the durable `outcome`, and returns why it may be settled.
+pub(crate) fn count_duplicate(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
     trace_duplicate(flow, message, outcome.attempt);
     flow.reports.unusable.record_usable();
     flow.reports.rewind.record_duplicate(flow, &message.delivery, outcome.at);
@@ -96,7 +96,7 @@ pub(crate) fn settle_duplicate(flow: &Flow, message: &Message, outcome: Outcome)
 }
 
 fn trace_duplicate(flow: &Flow, message: &Message, answered_by_attempt: u32) {
-    if let Some(key) = message.key() {
+    if let Some(key) = message.dedup_key() {
         let span = flow.reports.spans.duplicate(key, &message.delivery, answered_by_attempt);
         span.in_scope(|| tracing::debug!("duplicate; the stored outcome is replayed"));
     }

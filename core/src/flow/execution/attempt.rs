@@ -5,7 +5,7 @@ use std::time::Duration;
 use tracing::Instrument;
 
 use super::batch::BatchRole;
-use super::start::Gate;
+use super::start::StartGate;
 use super::{expiry, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
@@ -169,7 +169,7 @@ pub(in crate::flow) async fn run(
 ) -> Attempt {
     let context = lease.context(flow, delivery);
     let inherited = lease.tx_slot.take().map(|slot| *slot);
-    let mut gate = Gate::new(starter, flow, lease);
+    let mut gate = StartGate::new(starter, flow, lease);
     let slot = tokio::select! {
         biased;
         slot = gate.start(handler, std::slice::from_ref(&context), inherited) => slot,
@@ -189,7 +189,7 @@ pub(in crate::flow) async fn run(
     lease.set_effect_possible(true);
     let claim = lease.claim();
     let time_limit = flow.policy.time_limit();
-    let mut gate = Gate::new(starter, flow, lease);
+    let mut gate = StartGate::new(starter, flow, lease);
     (gate.reservation, gate.partition) = (reservation, partition);
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
     let span = flow.reports.spans.attempt(claim, delivery);

@@ -28,7 +28,7 @@ use self::refusal::{Next, Refusal, is_refusal};
 use self::results::record_results;
 use self::searches::Search;
 use super::attempt::{AbortGuard, stop_reason, time_limit_hint, wait_for_stop};
-use super::start::Gate;
+use super::start::StartGate;
 use super::{expiry, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::Stage;
@@ -453,7 +453,7 @@ async fn run_handler(
     let abort_guard = AbortGuard(&contexts);
     let clock = &*flow.clock;
     let time_limit = flow.policy.time_limit();
-    let mut gate = Gate::new(starter, flow, lease);
+    let mut gate = StartGate::new(starter, flow, lease);
     let start = async {
         let permit = match permit {
             Some(permit) => permit,

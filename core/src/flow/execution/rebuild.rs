@@ -111,7 +111,7 @@ impl Rebuilding {
             let is_covered =
                 position.as_ref().is_some_and(|at| cutover.covers(at, sent_at, flow.clock.wall()));
             let needs_record = mode.is_enforced() && if is_covered { *has_waiting } else { *has_outcomes };
-            let record = match message.key().filter(|_| needs_record) {
+            let record = match message.dedup_key().filter(|_| needs_record) {
                 Some(key) => {
                     flow.client.get(&DedupKey::new(cutover.previous.clone(), key.id().clone())).await
                 }

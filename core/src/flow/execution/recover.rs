@@ -26,7 +26,7 @@ use crate::outcome::FailReason;
 use crate::policy::{OnLate, OnUnknown};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
-/// How long a queued message, such as a job, may hold its run permit. Jobs can run for hours. Without this limit, an
+/// How long a queued message, such as a job, may hold its isolation permit. Jobs can run for hours. Without this limit, an
 /// isolated job, or one that is waiting for isolation, would block every handler in the process for that long. A job
 /// that crashes its process usually does so immediately.
 const MAX_JOB_PERMIT_TIME: Duration = Duration::from_secs(1);

@@ -62,7 +62,7 @@ impl From<Hold> for AttemptError {
 }
 
 /// The start of one run. A batch uses the lease and context of its first message.
-pub(in crate::flow) struct Gate<'a> {
+pub(in crate::flow) struct StartGate<'a> {
     starter: Starter<'a>,
     flow: &'a Flow,
     lease: &'a Lease,
@@ -71,7 +71,7 @@ pub(in crate::flow) struct Gate<'a> {
     pub(in crate::flow) reservation: Reservation,
 }
 
-impl<'a> Gate<'a> {
+impl<'a> StartGate<'a> {
     pub(in crate::flow) fn new(starter: Starter<'a>, flow: &'a Flow, lease: &'a Lease) -> Self {
         Self { starter, flow, lease, partition: None, reservation: Reservation::default() }
     }
@@ -182,7 +182,7 @@ impl<'a> Gate<'a> {
 }
 
 #[async_trait]
-impl TxGate for Gate<'_> {
+impl TxGate for StartGate<'_> {
     fn holds_back(&self) -> bool {
         self.starter.holds_back(self.flow, self.lease)
     }

@@ -208,7 +208,7 @@ pub(in crate::flow) async fn publish_unclaimed(
         dead_letter.last_error = crate::flow::claim::unclaimed::conflict_advice(flow).map(str::to_owned);
     }
     let route = flow.dead_letters.routes.select(message.queued());
-    match publish(flow, route, dead_letter.naming(message.key().cloned())).await {
+    match publish(flow, route, dead_letter.naming(message.dedup_key().cloned())).await {
         Ok(()) => Disposition::Settle(Settled::DeadLettered { reason, ran: false }),
         Err(unsettled) => Disposition::Unsettled(unsettled),
     }

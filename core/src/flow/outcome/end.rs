@@ -26,7 +26,7 @@ pub(in crate::flow) enum AttemptEnd<'a> {
 impl AttemptEnd<'_> {
     /// A permanent failure is left out, because its dead letter reports it.
     pub(in crate::flow) fn record_for_endpoint(&self, flow: &Flow, message: &Message) {
-        let Some((endpoint, key)) = flow.reports.endpoint.get().zip(message.key()) else { return };
+        let Some((endpoint, key)) = flow.reports.endpoint.get().zip(message.dedup_key()) else { return };
         let error = match self {
             Self::Succeeded => return endpoint.record_success(key),
             Self::Failed(lease, _) if !lease.has_started() => return,
@@ -48,7 +48,7 @@ impl AttemptEnd<'_> {
         began: Duration,
         is_half: bool,
     ) {
-        let Some(key) = message.key() else { return };
+        let Some(key) = message.dedup_key() else { return };
         match self {
             Self::Succeeded => batch::record_success(flow, [key], began, /* is_repeat */ false),
             Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {

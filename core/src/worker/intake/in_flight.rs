@@ -19,7 +19,7 @@ use crate::store::queued_entry::EntryKind;
 use crate::unwind::caught_at;
 use crate::worker::input::erased::{AnyAck, ErasedIncoming};
 use crate::worker::input::source::{Assignment, ClaimWatch};
-use crate::worker::processing::key_gate::Ticket;
+use crate::worker::processing::key_gate::KeyTicket;
 use crate::worker::reports::summary::FinalResult;
 use crate::worker::stored::handover::HandoverState;
 use crate::worker::wait::WaitState;
@@ -47,7 +47,7 @@ pub(in crate::worker) struct InFlight {
     pub(in crate::worker) received_at: Duration,
     pub(in crate::worker) budget_index: usize,
     /// Set while it runs together with the messages of other keys.
-    pub(in crate::worker) ticket: Option<Ticket>,
+    pub(in crate::worker) ticket: Option<KeyTicket>,
     /// How often it has returned from its key's own lane to join a throttled batch.
     pub(in crate::worker) rejoins: u8,
 }

@@ -5,11 +5,11 @@
 //! | case | to |
 //! |---|---|
 //! | The handler takes batches, or shares transactions. | A mixed lane of their partition ([`batches`]). |
-//! | The key has only a few messages. | The unordered dispatcher, one at a time ([`singles`]). |
+//! | The key has only a few messages. | `Unordered`, one at a time and past its dispatcher ([`singles`]). |
 //! | The key has a backlog, is slow, or must wait for anything but a slot. | A [lane](super::lane) of its own. |
 //!
-//! A message that can't finish in the first two ways returns to the gate. So every wait happens in the key's own lane,
-//! as it does under `Lanes::Key`.
+//! A message that can't finish in the first two ways moves into the store if it has durable retries. Otherwise it
+//! returns to the gate and waits in its key's own lane, as it does under plain `Lanes::Key`, which has no gate.
 //!
 //! Invariant: A key passes the gate only when each of its earlier messages is settled or has returned.
 //! Tested by `keys_keep_their_order_through_failures_in_shared_claims_and_batches`.
@@ -58,14 +58,14 @@ pub(in crate::worker) enum Resume {
 }
 
 /// Blocks the later messages of a key until it is dropped. It belongs to a message, or to the key's own lane.
-pub(in crate::worker) struct Ticket {
+pub(in crate::worker) struct KeyTicket {
     events: UnboundedSender<Event>,
     key: usize,
     pub(in crate::worker) index_in_batch: usize,
     pub(in crate::worker) was_slow: bool,
 }
 
-impl Drop for Ticket {
+impl Drop for KeyTicket {
     fn drop(&mut self) {
         let _ = self.events.send(Event::TicketEnded { key: self.key, was_slow: self.was_slow });
     }

@@ -34,7 +34,7 @@ use self::batch_size::BatchSize;
 use self::deferred::Waiting;
 use self::failure_streak::FailureStreak;
 use self::turn::Interrupted;
-use super::key_gate::{Ticket, prefers_lane};
+use super::key_gate::{KeyTicket, prefers_lane};
 use super::ordering::LaneId;
 use super::pipeline::{PendingOutcome, Pipeline};
 use super::task_queues::TaskQueues;
@@ -51,7 +51,7 @@ use crate::worker::wait::{key_release_token, settle_or_wait};
 /// A key that the [key gate](super::key_gate) has given a lane of its own.
 pub(in crate::worker) struct GatedKey {
     /// Returns the key to the gate when the lane ends.
-    pub(in crate::worker) ticket: Ticket,
+    pub(in crate::worker) ticket: KeyTicket,
     /// Why the key's first message must wait before its first turn.
     pub(in crate::worker) first_wait: Option<Box<Disposition>>,
 }

@@ -85,7 +85,8 @@ impl<'a> Pipeline<'a> {
         duplicate: InFlight,
         outcome: Arc<OnceLock<Outcome>>,
     ) -> Option<InFlight> {
-        let Some(original) = duplicate.message.key().and_then(|key| self.writer.entry_for_key(key)) else {
+        let Some(original) = duplicate.message.dedup_key().and_then(|key| self.writer.entry_for_key(key))
+        else {
             return Some(duplicate);
         };
         original.duplicates.push((duplicate, outcome));
@@ -120,7 +121,7 @@ impl<'a> Pipeline<'a> {
                 pending.item.into_iter().for_each(|item| item.settle(&settled));
                 for (duplicate, outcome) in pending.duplicates {
                     let Some(outcome) = outcome.get().cloned() else { continue };
-                    let settled = flow::settle_duplicate(&self.shared.flow, &duplicate.message, outcome);
+                    let settled = flow::count_duplicate(&self.shared.flow, &duplicate.message, outcome);
                     duplicate.settle(&settled);
                 }
             }

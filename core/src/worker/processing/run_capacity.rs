@@ -1,4 +1,4 @@
-//! [`RunCapacity`], everything that a worker acquires before it claims a message or a batch.
+//! [`RunCapacity`], what a lane or the unordered dispatcher acquires before it claims a message or a batch.
 //!
 //! `ARCHITECTURE.md` lists these waits among all others, with the reason for each.
 
@@ -9,7 +9,7 @@ use crate::worker::Shared;
 
 /// What a message or a batch holds while it is claimed and runs.
 ///
-/// The claim takes the isolation permit and passes it to the leases. The other fields are released in their order here,
+/// The claim moves the isolation permit and the admission into the leases. The slots are released in their order here,
 /// which is the reverse of the order in which they were acquired.
 pub(super) struct RunCapacity {
     /// Limits starts during a pause, behind a circuit breaker, and under a rate limit.

@@ -4,7 +4,8 @@
 //! Handlers share tasks, but are not polled in one loop, which would serialize those that compute or block.
 //!
 //! [`dispatch`] waits for capacity. It then starts a [`batch`] for a batch handler or a shared transaction, and a
-//! [`claim_group`] for any other handler.
+//! [`claim_group`] for any other handler. The key gate acquires capacity itself, and calls
+//! [`run_concurrently`](Unordered::run_concurrently) directly.
 
 mod batch;
 mod claim_group;
@@ -28,7 +29,7 @@ use crate::flow::{self, Completion, Handled, IsolationPermit, Order};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::lifecycle::tasks::Spawner;
-use crate::worker::stored::handover::{hand_over, release_stored};
+use crate::worker::stored::handover::{hand_over, release_claims_of_stored};
 use crate::worker::wait::{key_release_token, settle_or_wait};
 
 /// The maximum numbers of claims and of outcomes in one call to the store.
@@ -82,13 +83,14 @@ impl Unordered {
         let identifier = &self.shared.flow.identifier;
         let is_slow_to_identify = |item: &mut InFlight| !identifier.is_cheap(&item.message.delivery);
         for item in items.extract_if(.., is_slow_to_identify) {
-            self.prepare(item, None);
+            self.wait_and_enqueue(item, None);
         }
         self.enqueue(items);
     }
 
-    /// Spawns a task in which `item` waits if it has to, is identified, and is then queued for a slot.
-    fn prepare(self: &Arc<Self>, mut item: InFlight, mut wait_reason: Option<Disposition>) {
+    /// Spawns a task in which `item` waits if it has to, is identified, and is then queued for a slot. If it can wait
+    /// in the store, it moves there instead. Otherwise a message from the key gate returns to the gate to wait.
+    fn wait_and_enqueue(self: &Arc<Self>, mut item: InFlight, mut wait_reason: Option<Disposition>) {
         let this = Arc::clone(self);
         let mut key_released = key_release_token(&self.shared, &item.message);
         self.tasks.spawn(async move {
@@ -144,7 +146,7 @@ impl Unordered {
         let subjects: Vec<_> = items.iter().map(|item| Subject::Message(&item.message)).collect();
         let starting = Starting { count: subjects.len(), permit };
         let mut claims = claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some(starting)).await;
-        release_stored(&self.shared, items, &mut claims).await;
+        release_claims_of_stored(&self.shared, items, &mut claims).await;
         admission.assign(&mut claims);
         for (item, claimed) in items.iter_mut().zip(&claims) {
             item.offer_claim(claimed);
@@ -222,8 +224,12 @@ impl Unordered {
             // A duplicate of this message was being claimed, in this batch or another.
             claimed =
                 Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;
-            release_stored(&self.shared, std::slice::from_mut(item), std::slice::from_mut(&mut claimed))
-                .await;
+            release_claims_of_stored(
+                &self.shared,
+                std::slice::from_mut(item),
+                std::slice::from_mut(&mut claimed),
+            )
+            .await;
             item.offer_claim(&claimed);
         }
         item.record_claim(&claimed);
@@ -245,7 +251,7 @@ impl Unordered {
             {
                 item.settle(&settled)
             }
-            Handled::Decided(wait_reason) => self.prepare(item, Some(wait_reason)),
+            Handled::Decided(wait_reason) => self.wait_and_enqueue(item, Some(wait_reason)),
             Handled::HeldBack if item.ticket.is_some() => item.return_to_gate(Resume::InLane(None)),
             Handled::HeldBack => self.enqueue([item]),
         }
@@ -266,7 +272,7 @@ impl Unordered {
             self.outcomes.take(&(), MAX_WRITE_BATCH - pipeline.len(), |pending| pipeline.push(pending));
             pipeline.step().await;
             for (item, reason) in pipeline.take_failed().await {
-                self.prepare(item, Some(Disposition::Unsettled(reason)));
+                self.wait_and_enqueue(item, Some(Disposition::Unsettled(reason)));
             }
             tokio::task::coop::consume_budget().await;
         }

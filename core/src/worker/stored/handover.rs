@@ -28,7 +28,7 @@ use self::capacity::Capacity;
 pub(in crate::worker) use self::dead_letter::hold_key;
 pub(in crate::worker) use self::followers::hand_over_followers;
 use self::held_keys::HeldKeys;
-pub(in crate::worker) use self::stored::release_stored;
+pub(in crate::worker) use self::stored::release_claims_of_stored;
 use crate::error::StoreError;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::flow::{Flow, Order};
@@ -190,7 +190,7 @@ pub(in crate::worker) async fn hand_over(
 ) -> Result<FinalResult, Disposition> {
     let was_found = item.handover.is_stored.take() == Some(true);
     let handovers =
-        shared.handovers_for(item).filter(|_| item.message.key().is_some() && !item.is_offloaded());
+        shared.handovers_for(item).filter(|_| item.message.dedup_key().is_some() && !item.is_offloaded());
     let (Some(handovers), &Disposition::Later { why, retry_after }) = (handovers, &wait_reason) else {
         return Err(wait_reason);
     };

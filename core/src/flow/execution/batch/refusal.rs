@@ -71,7 +71,7 @@ impl Refusal {
         let call_time = now.saturating_sub(self.began);
         let keys = self.check_keys(flow, batch);
         if keys.is_single
-            && let Some(key) = first.message.key()
+            && let Some(key) = first.message.dedup_key()
         {
             searches.record_refusal(key);
         }
@@ -123,7 +123,7 @@ impl Refusal {
             self.order == Order::Strict && one.message.shares_ordering_key(next.message)
         });
         let is_single = groups.clone().count() == 1;
-        let heads = groups.filter_map(|group| group.first()?.message.key());
+        let heads = groups.filter_map(|group| group.first()?.message.dedup_key());
         Keys { is_single, were_all_refused: flow.batches.searches.were_all_refused(heads) }
     }
 }

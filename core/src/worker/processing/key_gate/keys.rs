@@ -9,7 +9,7 @@ use std::time::Duration;
 use slab::Slab;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::{Event, ReadyKeys, Resume, Ticket};
+use super::{Event, KeyTicket, ReadyKeys, Resume};
 use crate::flow::disposition::{Disposition, Later};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
@@ -151,7 +151,8 @@ impl Keys {
         (key.state, key.needs_lane) = (State::InLane, false);
         self.in_lanes += 1;
         self.queues.insert(key.id.clone(), std::mem::take(&mut key.waiting));
-        let ticket = Ticket { events: self.events.clone(), key: index, index_in_batch: 0, was_slow: false };
+        let ticket =
+            KeyTicket { events: self.events.clone(), key: index, index_in_batch: 0, was_slow: false };
         let gated = Some(lane::GatedKey { ticket, first_wait: key.wait_reason.take() });
         self.tasks.spawn(lane::process(
             Arc::clone(&self.shared),
@@ -173,7 +174,7 @@ impl Keys {
         let len = key.waiting.len();
         key.state = State::Running { tickets: len.min(max), since: now };
         for mut item in key.waiting.drain(..len.min(max)) {
-            item.ticket = Some(Ticket {
+            item.ticket = Some(KeyTicket {
                 events: self.events.clone(),
                 key: index,
                 index_in_batch: items.len(),

@@ -1,4 +1,4 @@
-//! Passes the next message of each ready key to the unordered dispatcher, as slots become free. Each key waits
+//! Passes the next message of each ready key to [`Unordered::run_concurrently`], as slots become free. Each key waits
 //! for its slot in the [queue of its partition](crate::worker::processing::fair_semaphore), together with the lanes.
 //!
 //! Under load, slots are freed one at a time, and each claim call costs a round trip. An inbox usually has more slots

@@ -18,7 +18,7 @@ use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::pipeline::PendingOutcome;
 use crate::worker::processing::run_capacity::RunCapacity;
 use crate::worker::processing::slow_lanes::SLOW_HANDLER;
-use crate::worker::stored::handover::{hand_over_followers, release_stored};
+use crate::worker::stored::handover::{hand_over_followers, release_claims_of_stored};
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 
 use self::Interrupted::{Flushed, HeadChanged, HeadWaits, Rejoins, WriteFailed};
@@ -161,8 +161,8 @@ impl Lane<'_> {
         let head = self.deliveries.front().filter(|head| !head.is_closing()).ok_or(HeadChanged)?;
         let mode = shared.flow.mode.get();
         // In `Observe`, a duplicate waits for its original's outcome, so that it is counted as a duplicate.
-        let awaits_original =
-            !mode.is_enforced() && head.message.key().is_some_and(|key| self.pipeline.contains_key(key));
+        let awaits_original = !mode.is_enforced()
+            && head.message.dedup_key().is_some_and(|key| self.pipeline.contains_key(key));
         // If the mode has changed, first store the outcomes of the previous mode.
         if mode != self.mode || awaits_original {
             drop(capacity);
@@ -193,7 +193,7 @@ impl Lane<'_> {
 
         let claim = claim::many(&self.shared.flow, self.mode, &subjects, Order::Strict, starting);
         let mut claims = self.pipeline.write_during(claim).await;
-        let release = release_stored(self.shared, self.deliveries.make_contiguous(), &mut claims);
+        let release = release_claims_of_stored(self.shared, self.deliveries.make_contiguous(), &mut claims);
         self.pipeline.write_during(release).await;
         admission.assign(&mut claims);
         for (item, claimed) in self.deliveries.iter_mut().zip(&claims) {
@@ -285,7 +285,7 @@ impl Lane<'_> {
 
     fn is_head_ready(&self) -> bool {
         self.deliveries.front().is_some_and(|head| {
-            !head.is_offloaded() && head.message.key().is_some() && !head.awaits_handover()
+            !head.is_offloaded() && head.message.dedup_key().is_some() && !head.awaits_handover()
         })
     }
 
@@ -314,7 +314,8 @@ impl Lane<'_> {
 }
 
 /// Waits for a handler slot in the queue of the lane's partition, and then for the rest of its capacity. `is_retry` and
-/// `received_at` describe the lane's head. This is cancel safe.
+/// `received_at` describe the lane's head. It returns `None` only for a closed semaphore, and a worker closes none.
+/// This is cancel safe.
 async fn queue_for_capacity(
     shared: &Shared,
     lane: &LaneId,

@@ -8,6 +8,7 @@ use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 
 impl Shared {
+    /// Returns whether this is a dead letter that holds its key, and so needs a queue entry before it is settled.
     pub(in crate::worker) fn needs_placeholder(&self, settled: &Settled) -> bool {
         self.flow.dead_letter_holds_key() && placeholder::is_needed(settled)
     }

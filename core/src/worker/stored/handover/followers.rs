@@ -14,7 +14,7 @@ use crate::worker::reports::summary::FinalResult;
 impl InFlight {
     /// Returns whether an earlier message of its key may be waiting in the store, so that it must not start.
     pub(in crate::worker) fn is_follower(&self) -> bool {
-        self.is_key_held() && self.message.key().is_some()
+        self.is_key_held() && self.message.dedup_key().is_some()
     }
 
     /// Like [`is_follower`](Self::is_follower), for a message that may not be identified yet.

@@ -21,7 +21,7 @@ use crate::worker::intake::in_flight::InFlight;
 /// settles them. Only a claim that has found an earlier record costs a call to the store.
 ///
 /// The unfinished messages among the others are recorded, because they explain duplicates that look like a rewind.
-pub(in crate::worker) async fn release_stored(
+pub(in crate::worker) async fn release_claims_of_stored(
     shared: &Shared,
     items: &mut [InFlight],
     claims: &mut [Claimed],
@@ -47,7 +47,8 @@ async fn record_unless_stored(shared: &Shared, item: &mut InFlight) {
     if !item.handover.was_only_in_broker {
         let may_be_stored = shared.handover.is_some() && item.can_hand_over();
         item.handover.was_only_in_broker =
-            match (item.handover.is_stored, item.message.key().filter(|_| may_be_stored).map(entry_id)) {
+            match (item.handover.is_stored, item.message.dedup_key().filter(|_| may_be_stored).map(entry_id))
+            {
                 (Some(was_found), _) => !was_found,
                 // Nothing has asked about a message whose claim was refused.
                 (None, Some(id)) => matches!(is_stored(flow, id).await, Ok(false)),
@@ -99,7 +100,7 @@ async fn check(flow: &Flow, candidates: Vec<(EntryId, &mut InFlight, &mut Claime
 
 /// Returns whether the claim that `item` would wait for belongs to its stored copy.
 pub(super) async fn is_running_from_store(handovers: &Handovers, item: &mut InFlight) -> bool {
-    let key = item.message.key().filter(|_| !handovers.capacity.is_empty() && item.can_hand_over());
+    let key = item.message.dedup_key().filter(|_| !handovers.capacity.is_empty() && item.can_hand_over());
     let Some(id) = key.map(entry_id) else { return false };
     is_stored(&item.shared.flow, id).await.unwrap_or(false)
 }
