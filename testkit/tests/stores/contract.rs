@@ -17,9 +17,8 @@ fn every_case_named_in_the_contract_exists() {
         .take_while(|line| line.starts_with("///"))
         .map(|line| format!("{}\n", line.trim_start_matches("///").trim()))
         .collect();
-    let lists = contract.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
-    // Brackets that are followed by a parenthesis are a link, not a list of cases.
-    let lists = lists.filter(|(_, after)| !after.starts_with('('));
+    // A list of cases is in escaped brackets. Other brackets are links.
+    let lists = contract.split("\\[").skip(1).filter_map(|rest| rest.split_once("\\]"));
     let named = lists.flat_map(|(list, _)| list.split('`').skip(1).step_by(2));
     let named: BTreeSet<&str> = named.map(test_name).collect();
     let suite: BTreeSet<&str> = cases::<DiskHarness>().iter().map(|case| test_name(case.name)).collect();
