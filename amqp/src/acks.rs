@@ -200,64 +200,64 @@ mod tests {
     }
 
     proptest! {
-            /// Also checks, for any order of events, that the broker knows each tag and that no delivery is left in the
-            /// end.
-            #[test]
-            fn only_settled_deliveries_are_acknowledged_and_each_once(steps in prop::collection::vec(step(), 0..200)) {
-                let mut broker = Broker::default();
-    let mut acks = Acks::default();
-                let mut open = Vec::new();
-    let mut settled = BTreeSet::new();
-    let mut requeues = BTreeSet::new();
-                let mut acknowledged = BTreeSet::new();
-                let mut check = |broker: &mut Broker, settled: &BTreeSet<u64>, ready: Vec<PendingAck<u64>>| {
-                    for ready in ready {
-                        let is_requeue = matches!(ready.kind, AckKind::Nack | AckKind::Reject);
-                        for tag in broker.acknowledge(&ready) {
-                            prop_assert!(is_requeue || settled.contains(&tag), "{} is not settled", tag);
-                            prop_assert!(!is_requeue || !settled.contains(&tag), "{} is settled but was requeued", tag);
-                            prop_assert!(acknowledged.insert(tag), "{} was acknowledged twice", tag);
-                        }
-                    }
-                    Ok(())
-                };
-                for step in steps {
-                    match step {
-                        Step::Deliver => {
-                            prop_assert_eq!(acks.next_tag(), broker.delivered + 1);
-                            let tag = broker.deliver();
-                            acks.delivered(tag);
-                            open.push(tag);
-                        }
-                        Step::Settle(choice) if !open.is_empty() => {
-                            let tag = open.swap_remove(choice.index(open.len()));
-                            settled.insert(tag);
-                            acks.settle(tag);
-                            // Settling twice has no effect.
-                            acks.settle(tag);
-                        }
-                        Step::Requeue(choice) if !open.is_empty() => {
-                            let tag = open.swap_remove(choice.index(open.len()));
-                            requeues.insert(tag);
-                            acks.requeue(tag, tag % 2 == 0);
-                            // Settling after a requeue has no effect.
-                            acks.settle(tag);
-                        }
-                        Step::Settle(_) | Step::Requeue(_) => acks.settle(broker.delivered + 1),
-                        Step::Next => check(&mut broker, &settled, acks.take_next())?,
-                        Step::Stragglers => check(&mut broker, &settled, acks.take_stragglers())?,
+        /// Also checks, for any order of events, that the broker knows each tag and that no delivery is left in the
+        /// end.
+        #[test]
+        fn only_settled_deliveries_are_acknowledged_and_each_once(steps in prop::collection::vec(step(), 0..200)) {
+            let mut broker = Broker::default();
+            let mut acks = Acks::default();
+            let mut open = Vec::new();
+            let mut settled = BTreeSet::new();
+            let mut requeues = BTreeSet::new();
+            let mut acknowledged = BTreeSet::new();
+            let mut check = |broker: &mut Broker, settled: &BTreeSet<u64>, ready: Vec<PendingAck<u64>>| {
+                for ready in ready {
+                    let is_requeue = matches!(ready.kind, AckKind::Nack | AckKind::Reject);
+                    for tag in broker.acknowledge(&ready) {
+                        prop_assert!(is_requeue || settled.contains(&tag), "{} is not settled", tag);
+                        prop_assert!(!is_requeue || !settled.contains(&tag), "{} is settled but was requeued", tag);
+                        prop_assert!(acknowledged.insert(tag), "{} was acknowledged twice", tag);
                     }
                 }
-                for tag in open {
-                    settled.insert(tag);
-                    acks.settle(tag);
+                Ok(())
+            };
+            for step in steps {
+                match step {
+                    Step::Deliver => {
+                        prop_assert_eq!(acks.next_tag(), broker.delivered + 1);
+                        let tag = broker.deliver();
+                        acks.delivered(tag);
+                        open.push(tag);
+                    }
+                    Step::Settle(choice) if !open.is_empty() => {
+                        let tag = open.swap_remove(choice.index(open.len()));
+                        settled.insert(tag);
+                        acks.settle(tag);
+                        // Settling twice has no effect.
+                        acks.settle(tag);
+                    }
+                    Step::Requeue(choice) if !open.is_empty() => {
+                        let tag = open.swap_remove(choice.index(open.len()));
+                        requeues.insert(tag);
+                        acks.requeue(tag, tag % 2 == 0);
+                        // Settling after a requeue has no effect.
+                        acks.settle(tag);
+                    }
+                    Step::Settle(_) | Step::Requeue(_) => acks.settle(broker.delivered + 1),
+                    Step::Next => check(&mut broker, &settled, acks.take_next())?,
+                    Step::Stragglers => check(&mut broker, &settled, acks.take_stragglers())?,
                 }
-                check(&mut broker, &settled, acks.take_next())?;
-                check(&mut broker, &settled, acks.take_next())?;
-                prop_assert!(broker.unacknowledged.is_empty() && !acks.has_pending());
-                prop_assert_eq!(broker.delivered, (settled.len() + requeues.len()) as u64);
             }
+            for tag in open {
+                settled.insert(tag);
+                acks.settle(tag);
+            }
+            check(&mut broker, &settled, acks.take_next())?;
+            check(&mut broker, &settled, acks.take_next())?;
+            prop_assert!(broker.unacknowledged.is_empty() && !acks.has_pending());
+            prop_assert_eq!(broker.delivered, (settled.len() + requeues.len()) as u64);
         }
+    }
 
     #[test]
     fn settled_prefix_is_acknowledged_together_and_a_straggler_after_one_tick() {

@@ -264,89 +264,89 @@ mod tests {
     }
 
     proptest! {
-            #![proptest_config(ProptestConfig::with_cases(2_000))]
+        #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-            /// Compares the tracker with a model that remembers every offset. Also checks that, once all messages are
-            /// settled, a commit reaches the end.
-            #[test]
-            fn commit_never_passes_an_unsettled_message_or_goes_backwards(steps in proptest::collection::vec(step(), 0..120)) {
-                let mut log_end = 0i64;
-                // The offsets received in this assignment, and whether each is settled.
-                let mut model = BTreeMap::<i64, bool>::new();
-                let mut tracker = OffsetTracker::default();
-                let mut broker = 0i64;
-    let mut confirmed = 0i64;
-                let mut pending_commit = None;
-                for step in steps {
-                    match step {
-                        Step::Receive { gap } => {
-                            log_end += i64::from(gap);
-                            prop_assert_eq!(tracker.received(log_end), Received::New);
-                            model.insert(log_end, false);
-                            log_end += 1;
-                        }
-                        Step::Finish { choice } => {
-                            let open: Vec<i64> = model.iter().filter(|(_, d)| !**d).map(|(o, _)| *o).collect();
-                            if !open.is_empty() {
-                                let offset = *choice.get(&open);
-                                prop_assert!(tracker.settle(offset));
-                                model.insert(offset, true);
-                            }
-                        }
-                        Step::Commit { ok } => {
-                            if let Some(next) = tracker.due() {
-                                prop_assert!(pending_commit.is_none(), "one commit at a time");
-                                let unsettled = model.iter().find(|(_, is_settled)| !**is_settled).map(|(o, _)| *o);
-                                prop_assert!(unsettled.is_none_or(|first| next.get() <= first));
-                                let last = model.keys().next_back().copied();
-                                prop_assert!(last.is_some_and(|last| next.get() <= last + 1));
-                                prop_assert!(next.get() > confirmed, "the commit does not advance the offset");
-                                tracker.committing(next);
-                                // The broker can apply a commit whose response is then lost.
-                                broker = if ok { next.get() } else { broker };
-                                pending_commit = Some(next);
-                            }
-                        }
-                        Step::Respond { ok } => {
-                            if let Some(next) = pending_commit.take() {
-                                let ok = ok && broker == next.get();
-                                prop_assert!(tracker.committed(next, ok));
-                                confirmed = if ok { next.get() } else { confirmed };
-                            }
-                        }
-                        Step::Forget { choice } => {
-                            let open: Vec<i64> = model.iter().filter(|(_, d)| !**d).map(|(o, _)| *o).collect();
-                            if !open.is_empty() {
-                                let offset = *choice.get(&open);
-    let before = tracker.low_water_mark();
-                                tracker.forget_from(offset);
-                                prop_assert_eq!(tracker.low_water_mark(), before);
-                                prop_assert_eq!(tracker.received(offset), Received::New);
-                                model.retain(|received, _| *received <= offset);
-                                log_end = offset + 1;
-                            }
-                        }
-                        Step::Reassign => {
-                            tracker = OffsetTracker::default();
-                            model.clear();
-                            pending_commit = None;
-                            confirmed = broker;
-                            log_end = broker;
+        /// Compares the tracker with a model that remembers every offset. Also checks that, once all messages are
+        /// settled, a commit reaches the end.
+        #[test]
+        fn commit_never_passes_an_unsettled_message_or_goes_backwards(steps in proptest::collection::vec(step(), 0..120)) {
+            let mut log_end = 0i64;
+            // The offsets received in this assignment, and whether each is settled.
+            let mut model = BTreeMap::<i64, bool>::new();
+            let mut tracker = OffsetTracker::default();
+            let mut broker = 0i64;
+            let mut confirmed = 0i64;
+            let mut pending_commit = None;
+            for step in steps {
+                match step {
+                    Step::Receive { gap } => {
+                        log_end += i64::from(gap);
+                        prop_assert_eq!(tracker.received(log_end), Received::New);
+                        model.insert(log_end, false);
+                        log_end += 1;
+                    }
+                    Step::Finish { choice } => {
+                        let open: Vec<i64> = model.iter().filter(|(_, d)| !**d).map(|(o, _)| *o).collect();
+                        if !open.is_empty() {
+                            let offset = *choice.get(&open);
+                            prop_assert!(tracker.settle(offset));
+                            model.insert(offset, true);
                         }
                     }
+                    Step::Commit { ok } => {
+                        if let Some(next) = tracker.due() {
+                            prop_assert!(pending_commit.is_none(), "one commit at a time");
+                            let unsettled = model.iter().find(|(_, is_settled)| !**is_settled).map(|(o, _)| *o);
+                            prop_assert!(unsettled.is_none_or(|first| next.get() <= first));
+                            let last = model.keys().next_back().copied();
+                            prop_assert!(last.is_some_and(|last| next.get() <= last + 1));
+                            prop_assert!(next.get() > confirmed, "the commit does not advance the offset");
+                            tracker.committing(next);
+                            // The broker can apply a commit whose response is then lost.
+                            broker = if ok { next.get() } else { broker };
+                            pending_commit = Some(next);
+                        }
+                    }
+                    Step::Respond { ok } => {
+                        if let Some(next) = pending_commit.take() {
+                            let ok = ok && broker == next.get();
+                            prop_assert!(tracker.committed(next, ok));
+                            confirmed = if ok { next.get() } else { confirmed };
+                        }
+                    }
+                    Step::Forget { choice } => {
+                        let open: Vec<i64> = model.iter().filter(|(_, d)| !**d).map(|(o, _)| *o).collect();
+                        if !open.is_empty() {
+                            let offset = *choice.get(&open);
+                            let before = tracker.low_water_mark();
+                            tracker.forget_from(offset);
+                            prop_assert_eq!(tracker.low_water_mark(), before);
+                            prop_assert_eq!(tracker.received(offset), Received::New);
+                            model.retain(|received, _| *received <= offset);
+                            log_end = offset + 1;
+                        }
+                    }
+                    Step::Reassign => {
+                        tracker = OffsetTracker::default();
+                        model.clear();
+                        pending_commit = None;
+                        confirmed = broker;
+                        log_end = broker;
+                    }
                 }
-                let open: Vec<i64> = model.iter().filter(|(_, is_settled)| !**is_settled).map(|(o, _)| *o).collect();
-                for offset in open {
-                    prop_assert!(tracker.settle(offset));
-                }
-                tracker.abandon_commit();
-                if let Some(next) = tracker.due() {
-                    tracker.committing(next);
-                    prop_assert!(tracker.committed(next, true));
-                    confirmed = next.get();
-                }
-                prop_assert_eq!(model.keys().next_back().map_or(confirmed, |last| last + 1), confirmed);
-                prop_assert_eq!((tracker.due(), tracker.span()), (None, 0));
             }
+            let open: Vec<i64> = model.iter().filter(|(_, is_settled)| !**is_settled).map(|(o, _)| *o).collect();
+            for offset in open {
+                prop_assert!(tracker.settle(offset));
+            }
+            tracker.abandon_commit();
+            if let Some(next) = tracker.due() {
+                tracker.committing(next);
+                prop_assert!(tracker.committed(next, true));
+                confirmed = next.get();
+            }
+            prop_assert_eq!(model.keys().next_back().map_or(confirmed, |last| last + 1), confirmed);
+            prop_assert_eq!((tracker.due(), tracker.span()), (None, 0));
         }
+    }
 }

@@ -89,8 +89,8 @@ impl VacuumMonitor {
         let previous = self.state().obstacle.take();
         let problem = rows.first().and_then(|row| {
             let table: &str = row.try_get(0).ok()?;
-let dead: i64 = row.try_get(1).ok()?;
-let obstacle: &str = row.try_get(2).ok()?;
+            let dead: i64 = row.try_get(1).ok()?;
+            let obstacle: &str = row.try_get(2).ok()?;
             let since = previous.filter(|(seen, _)| seen == obstacle).map_or(now, |(_, since)| since);
             self.state().obstacle = Some((obstacle.to_owned(), since));
             (now >= since + REPORT_AFTER).then(|| {

@@ -131,7 +131,7 @@ pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {
             @if let (State::Completed, Some(at)) = (key.state, key.ended_at) { "done " (relative_time(at, key.now)) }
         };
         let scope = short_text(key.key.scope().as_str());
-let attempts = cell(number(key.counters.attempts()));
+        let attempts = cell(number(key.counters.attempts()));
         [message_link(&key.key), scope, state(key.state), details, attempts, relative_time(key.first_at, key.now)]
     });
     table(["ID", "Scope", "State", "Details", "#Failed attempts", "Started"], rows, if_empty)

@@ -137,8 +137,8 @@ impl Replies {
         let replies = self.clone();
         self.in_flight.spawn(async move {
             let mut failures = 0;
-let mut nacks = 0;
-let mut failing = None;
+            let mut nacks = 0;
+            let mut failing = None;
             while !mailbox.has_ended() {
                 let Err(error) = replies.publish(&outgoing).await else { return mailbox.settle(tag) };
                 nacks += u32::from(matches!(error, PublishError::Refused));

@@ -253,7 +253,7 @@ pub(super) fn update_mysql_without_result(schema: &str, inserted: &[u8], row: &S
     let has_no_result = row.value.strip_suffix(b"\x01\x04null")? == inserted.strip_suffix(b"\0")?;
     has_no_result.then(|| {
         let (id, hex) = literals(row);
-let keep_until = row.keep_until;
+        let keep_until = row.keep_until;
         format!("UPDATE {schema}.einmal_step_results SET value = x'{hex}', keep_until = {keep_until} WHERE id = '{id}'")
     })
 }
