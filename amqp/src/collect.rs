@@ -133,8 +133,8 @@ impl AmqpCollector {
         operator.collect(&[], scope, Reading::Moves).await?;
         operator.overview().await?;
 
-        // Every counted dead letter is "missed" until it has been stored.
         let config = &self.config;
+        // Every counted dead letter is "missed" until it has been stored.
         let mut moved = Moved { stored: 0, known: 0, missed: self.count.into() };
         let mut reader = DeadLetterReader::open(&Broker::new(config)).await.map_err(read_error)?;
         while moved.missed > 0 {

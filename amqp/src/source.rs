@@ -109,10 +109,7 @@ impl AmqpAck {
         mailbox: Arc<AckMailbox>,
         ack_context: Arc<AckContext>,
     ) -> Self {
-        let tag = Some(tag);
-        let delivered_at = Instant::now();
-        let waiting = None;
-        Self { tag, delivery, mailbox, ack_context, delivered_at, waiting }
+        Self { tag: Some(tag), delivery, mailbox, ack_context, delivered_at: Instant::now(), waiting: None }
     }
 
     /// Requeues the message for a retry after `delay`. Returns false if it must wait in this process instead.

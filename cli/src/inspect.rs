@@ -69,8 +69,8 @@ pub(crate) const fn state_label(state: State) -> &'static str {
 
 /// Returns the first `limit` keys that match `query`.
 async fn keys(operator: &Operator, mut query: RecordQuery, limit: usize) -> Result<Vec<Key>> {
-    // A scan can return a key twice.
     let mut keys = Vec::new();
+    // A scan can return a key twice.
     let mut seen = BTreeSet::new();
     loop {
         query.limit = (limit - keys.len()).min(1_000);

@@ -93,9 +93,9 @@ impl AmqpConsumer {
     #[must_use]
     pub fn start(config: &AmqpConfig, health: HealthCell) -> (AmqpSource, Self) {
         let publisher = Arc::new(Publisher::new(Broker::new(config)));
-        // A custom consumer loop may rely on the queue's order, so preserve it.
         let dead_letters = None;
         let expectations = None;
+        // A custom consumer loop may rely on the queue's order, so preserve it.
         let in_order = true;
         let worker = None;
         Self::start_with(config, health, publisher, dead_letters, expectations, in_order, worker)

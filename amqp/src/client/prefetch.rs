@@ -53,15 +53,12 @@ impl WindowState {
 
 impl PrefetchWindow {
     pub(crate) fn new(max: u16, timeout: Duration) -> Self {
-        let current = max;
-        let settled = 0;
-        let since = Instant::now();
         Self(Mutex::new(WindowState {
             max,
-            current,
+            current: max,
             timeout,
-            settled,
-            since,
+            settled: 0,
+            since: Instant::now(),
             requeued: 0,
             waiting: 0,
             displaced: 0,

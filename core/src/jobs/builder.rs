@@ -158,8 +158,8 @@ impl JobsBuilder {
             Arc::new(OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.for_jobs());
         let store = TrackedStore::new(store, &Policy::default(), Arc::clone(&clock), ModeSwitch::default());
         let origins = tracks_origins.then(|| {
-            // The retention is a setting of the queue's worker, which may run in another process.
             let mode = ModeSwitch::default();
+            // The retention is a setting of the queue's worker, which may run in another process.
             let retention = Policy::default().rules().retention;
             let tracker = Tracker::new(
                 Arc::clone(&store),

@@ -136,11 +136,6 @@ impl Delivery {
     /// `None` means no payload, as in a Kafka tombstone, which differs from an empty payload.
     #[must_use]
     pub fn new(position: Position, payload: Option<Bytes>) -> Self {
-        let key = None;
-        let headers = Vec::new();
-        let attempt_hint = None;
-        let sent_at = None;
-        let original = None;
         let size = payload.as_ref().map_or(0, Bytes::len);
         Self(Arc::new(Parts {
             id: DeliveryId::new(),
@@ -149,15 +144,15 @@ impl Delivery {
             json: None,
             view: None,
             part: None,
-            key,
-            headers,
+            key: None,
+            headers: Vec::new(),
             position,
             origin: None,
             redelivered: None,
-            attempt_hint,
-            sent_at,
+            attempt_hint: None,
+            sent_at: None,
             expires_at: None,
-            original,
+            original: None,
         }))
     }
 

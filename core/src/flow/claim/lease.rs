@@ -149,20 +149,17 @@ impl Lease {
         renewal: Option<(Arc<Leases>, usize)>,
         progress: Progress,
     ) -> Self {
-        let permit = None;
-        let shared_outcome = None;
-        let unstored_transition = None;
         Self {
             held,
             mode,
             renewal,
             progress,
-            permit,
+            permit: None,
             tx_slot: None,
             admission: Admission::default(),
             batch_role: BatchRole::Open,
-            shared_outcome,
-            unstored_transition,
+            shared_outcome: None,
+            unstored_transition: None,
             holds_key: false,
             is_rebuilding: false,
             has_failed_slowly: false,
