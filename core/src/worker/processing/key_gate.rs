@@ -5,7 +5,7 @@
 //! | case | to |
 //! |---|---|
 //! | The handler takes batches, or shares transactions. | A mixed lane of their partition ([`batches`]). |
-//! | The key has only a few messages. | `Unordered`, one at a time and past its dispatcher ([`singles`]). |
+//! | The key has only a few messages. | `Unordered::run_concurrently`, one message at a time ([`singles`]). |
 //! | The key has a backlog, is slow, or must wait for anything but a slot. | A [lane](super::lane) of its own. |
 //!
 //! A message that can't finish in the first two ways moves into the store if it has durable retries. Otherwise it

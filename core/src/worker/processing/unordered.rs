@@ -88,8 +88,8 @@ impl Unordered {
         self.enqueue(items);
     }
 
-    /// Spawns a task in which `item` waits if it has to, is identified, and is then queued for a slot. If it can wait
-    /// in the store, it moves there instead. Otherwise a message from the key gate returns to the gate to wait.
+    /// Spawns a task that identifies `item` and queues it for a slot. With a `wait_reason`, it first moves into the store
+    /// if it can. Otherwise a message from the key gate returns to the gate, and any other waits in this task.
     fn wait_and_enqueue(self: &Arc<Self>, mut item: InFlight, mut wait_reason: Option<Disposition>) {
         let this = Arc::clone(self);
         let mut key_released = key_release_token(&self.shared, &item.message);

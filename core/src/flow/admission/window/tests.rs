@@ -8,7 +8,7 @@ use Event::{
 /// The delay of every snooze.
 const DELAY: u64 = 500;
 
-/// Times are in milliseconds. A call begins just before it ends, unless the event says otherwise.
+/// Times are in milliseconds. A call that succeeds or snoozes takes no time.
 #[derive(Clone, Copy, Debug)]
 enum Event {
     /// This much time passes.

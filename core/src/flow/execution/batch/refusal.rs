@@ -53,7 +53,7 @@ pub(super) enum Next {
 struct Keys {
     /// Whether the batch has a single key, so that bisecting it would free no other.
     is_single: bool,
-    /// Whether each key has been refused by itself before.
+    /// Whether the first message of each key has been refused before, in a call without other keys.
     were_all_refused: bool,
 }
 
