@@ -16,6 +16,25 @@ const USER: &str = "postgres";
 /// The environment variable that names the directory of the binaries, to override the system's installation.
 pub const BIN: &str = "EINMAL_POSTGRES_BIN";
 
+/// Returns a statement that drops `schema` with its contents, if it exists.
+///
+/// The server may still be running a statement of a store that is no longer used, such as its periodic purge. That
+/// statement can lock the tables in another order than `DROP SCHEMA` does, so the drop is repeated after a deadlock.
+#[must_use]
+pub fn drop_schema_sql(schema: &str) -> String {
+    format!(
+        "DO $$ BEGIN
+            LOOP
+                BEGIN
+                    DROP SCHEMA IF EXISTS {schema} CASCADE;
+                    RETURN;
+                EXCEPTION WHEN deadlock_detected THEN NULL;
+                END;
+            END LOOP;
+        END $$"
+    )
+}
+
 /// The PostgreSQL binaries, and the user and group that run them.
 #[derive(Clone, Debug)]
 pub struct Programs {

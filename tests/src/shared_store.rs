@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use einmal_postgres::{PostgresConfig, migrate};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service, address_or_skip};
 use tokio_postgres::{Client, NoTls};
 
@@ -176,7 +177,7 @@ impl SharedStoreWorkers {
         }
         ensure!(found == *ids, "{} of {} IDs have an effect", found.len(), ids.len());
         ensure!(self.effect == "dedup" || doubled == 0, "{doubled} effects were duplicated in the inbox");
-        self.client.batch_execute(&format!("DROP SCHEMA {} CASCADE", self.schema)).await?;
+        self.client.batch_execute(&drop_schema_sql(&self.schema)).await?;
         Ok(doubled)
     }
 }

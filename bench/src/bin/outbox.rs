@@ -21,6 +21,7 @@ use einmal_bench::postgres::Server;
 use einmal_bench::{format_spread, kafka, now, rate};
 use einmal_kafka::KafkaDestination;
 use einmal_services::Service;
+use einmal_services::postgres::drop_schema_sql;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -91,7 +92,7 @@ async fn compare_stores(args: &Args, server: &Server, brokers: &str, topic: &str
                     }
                     Store::Postgres => {
                         let client = server.client().await?;
-                        client.batch_execute("DROP SCHEMA IF EXISTS einmal CASCADE").await?;
+                        client.batch_execute(&drop_schema_sql("einmal")).await?;
                         client.batch_execute("CHECKPOINT").await?;
                         // With separate handles, commits do not wake the relay, as if it ran in another process.
                         measure(args, figure, [server.store().await?, server.store().await?], destination)

@@ -14,6 +14,7 @@ mod additive;
 mod batches;
 mod cancellation;
 mod check;
+mod cleanup;
 mod clients;
 mod conformance;
 mod connections;

@@ -11,6 +11,7 @@ use einmal_app::{
     Bytes, Consumer, InboxMode, Job, Jobs, Kafka, Message, Policy, RabbitMq, Sender, Service, Source, State,
     handler, store,
 };
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service as Server, address_or_skip, short_or_long};
 use einmal_test_support::logs::Logs;
 use einmal_tests::amqp::Queue;
@@ -131,7 +132,7 @@ async fn large_batch_commits_its_rows_and_sends_in_one_postgres_transaction() {
         let sizes: Vec<i64> =
             sqlx::query_scalar(&format!("TABLE {schema}.sizes")).fetch_all(&pool).await.unwrap();
         assert_eq!(sizes, [i64::try_from(size).unwrap()], "{mode:?}");
-        sqlx::raw_sql(&format!("DROP SCHEMA {schema} CASCADE")).execute(&pool).await.unwrap();
+        sqlx::raw_sql(&drop_schema_sql(&schema)).execute(&pool).await.unwrap();
     }
 }
 

@@ -11,6 +11,7 @@ use einmal_app::postgres::{Inbox, PostgresConfig, PostgresStore};
 use einmal_app::{
     Consumer, Delivery, IntoHandler, Json, Policy, Position, Prepared, Service, ServiceHandle, State, handler,
 };
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::wait::until_async;
 use einmal_services::{Service as Server, address_or_skip};
 use einmal_test_support::clock::SkippingClock;
@@ -81,7 +82,7 @@ impl Shop {
         let (service, running) = service.consume(consumer, handler).start().await.unwrap();
         let settled = || handles.iter().filter(|handle| handle.fate() != Settlement::Pending).count();
         running.run_until(check(Run { service, settled: &settled })).await.unwrap();
-        self.pool.execute(format!("DROP SCHEMA {} CASCADE", self.schema).as_str()).await.unwrap();
+        self.pool.execute(drop_schema_sql(&self.schema).as_str()).await.unwrap();
     }
 
     /// Checks that every order is reserved once, without any advice about deadlocks.

@@ -89,7 +89,8 @@ async fn restored_database(site: &mut Site) {
         assert!(psql.wait().unwrap().success());
     };
     let dump = server.client("pg_dump").output().unwrap().stdout;
-    execute(&[b"DROP SCHEMA einmal CASCADE;\n", &dump[..]].concat());
+    execute(einmal_services::postgres::drop_schema_sql("einmal").as_bytes());
+    execute(&dump);
     site.start(&[]).stop_with(&["another table OID than"]);
 
     // A hosted service can lack a function.

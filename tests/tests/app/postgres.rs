@@ -5,6 +5,7 @@ mod own_schema;
 use einmal::{Context, DedupStore, Failure};
 use einmal_app::postgres::{PostgresConfig, PostgresStore, PostgresTx};
 use einmal_app::{InboxMode, Message, Plain, RabbitMq, Service, State, amqp, handler, store};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service as Server, address_or_skip};
 use sqlx::PgPool;
 use sqlx::postgres::PgConnectOptions;
@@ -100,6 +101,6 @@ async fn service_stores_no_claim_for_a_new_message_unless_it_is_set_to_claim_fir
         until("the report", || !sent.messages().is_empty()).await;
         running.stop().await.unwrap();
         assert_eq!(&sent.messages()[0].payload().unwrap()[..], phase.as_bytes());
-        sqlx::raw_sql(&format!("DROP SCHEMA {name} CASCADE")).execute(&pool).await.unwrap();
+        sqlx::raw_sql(&drop_schema_sql(&name)).execute(&pool).await.unwrap();
     }
 }

@@ -11,6 +11,7 @@ use einmal_app::{
     Attempt, Failure, HandlerError, IntoHandler, Json, Kafka, Message, Policy, Prepared, ResultExt, Router,
     Sender, State, Steps, Unknown, handler,
 };
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service, address_or_skip};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgPool, PgTransaction};
@@ -52,7 +53,7 @@ impl Database {
     }
 
     async fn remove(self) {
-        self.pool.execute(format!("DROP SCHEMA {} CASCADE", self.schema).as_str()).await.unwrap();
+        self.pool.execute(drop_schema_sql(&self.schema).as_str()).await.unwrap();
     }
 }
 

@@ -13,6 +13,7 @@ use einmal_app::{
     Attempt, Consumer, Context, Failure, IntoHandler, Json, MessageId, Policy, RateLimit, Service, State,
     handler, store,
 };
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::wait::until_async;
 use einmal_services::{address_or_skip, redis};
 use sqlx::{PgPool, PgTransaction};
@@ -165,7 +166,7 @@ async fn postgres_transactions_write_each_row_once(broker: &impl Broker) {
     for rows in ["*", "DISTINCT *"] {
         assert_eq!(run(format!("SELECT {rows} FROM {schema}.ledger")).await, u64::from(2 * IDS));
     }
-    run(format!("DROP SCHEMA {schema} CASCADE")).await;
+    run(drop_schema_sql(&schema)).await;
 }
 
 async fn retry_holds_back_the_later_messages_of_its_lane<B: Broker>(broker: &B) {

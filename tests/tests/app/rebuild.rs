@@ -10,6 +10,7 @@ use einmal_app::kafka::rdkafka::producer::{FutureProducer, FutureRecord};
 use einmal_app::nats::async_nats::{self, jetstream};
 use einmal_app::postgres::{PostgresConfig, PostgresStore, PostgresTx};
 use einmal_app::{Consumer, Kafka, Message, MessageId, Nats, Sender, Service, Source, State, handler};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::wait::until_async;
 use einmal_services::{address_or_skip, nats};
 
@@ -86,7 +87,7 @@ async fn rewind_and_rebuild<K: Source>(
     ids.sort_unstable();
     assert_eq!(ids, Vec::from_iter(0..20));
     let pool = sqlx::PgPool::connect(&url).await.unwrap();
-    sqlx::raw_sql(&format!("DROP SCHEMA {schema} CASCADE")).execute(&pool).await.unwrap();
+    sqlx::raw_sql(&drop_schema_sql(&schema)).execute(&pool).await.unwrap();
 }
 
 #[tokio::test]

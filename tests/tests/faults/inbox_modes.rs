@@ -6,6 +6,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use einmal_amqp::Queues;
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service, address_or_skip, wait};
 use einmal_tests::amqp::{Queue, declare, header};
 use einmal_tests::crash_loop::wait_for_exit;
@@ -75,7 +76,7 @@ impl Database {
         }
         let rows = self.client.query(r#"SELECT id FROM ledger ORDER BY id COLLATE "C""#, &[]).await.unwrap();
         assert_eq!(rows.iter().map(|row| row.get(0)).collect::<Vec<String>>(), ids);
-        self.client.batch_execute(&format!("DROP SCHEMA {} CASCADE", self.schema)).await.unwrap();
+        self.client.batch_execute(&drop_schema_sql(&self.schema)).await.unwrap();
     }
 }
 

@@ -11,6 +11,7 @@ use einmal::jobs::{Job, Jobs, Status};
 use einmal::{Context, DedupStore, Failure, Policy};
 use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::redis::{Flavour, Server};
 use einmal_services::wait::{until, until_async};
 use einmal_services::{Service, address_or_skip};
@@ -61,8 +62,7 @@ pub(crate) async fn on_postgres(test: impl AsyncFnOnce(&Fixture)) {
     let (client, connection) =
         tokio_postgres::connect(&fixture.address, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
-    // This can lose a deadlock against a last call of a worker, which is no fault of the store.
-    let _ = client.batch_execute(&format!("DROP SCHEMA {} CASCADE", fixture.name)).await;
+    client.batch_execute(&drop_schema_sql(&fixture.name)).await.unwrap();
 }
 
 pub(crate) async fn on_redis(test: impl AsyncFnOnce(&Fixture)) {

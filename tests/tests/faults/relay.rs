@@ -13,6 +13,7 @@ use einmal::outbox::{Message, Outbox, Sender};
 use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
 use einmal::{DedupKey, DedupStore, Idempotent, MessageId, Scope, Settings};
 use einmal_kafka::KafkaDestination;
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::chaos::chain::{key_of, open};
 use einmal_tests::kafka::Topic;
@@ -126,7 +127,7 @@ async fn drop_schema(store: &str) {
     let Some((address, schema)) = store.rsplit_once('#') else { return };
     let (client, connection) = tokio_postgres::connect(address, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
-    client.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();
+    client.batch_execute(&drop_schema_sql(schema)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use einmal::DedupStore;
 use einmal_http::{Body, IdempotencyLayer};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::proxy::Proxy;
 use einmal_services::{Service as Needed, address_or_skip};
 use einmal_tests::running::{POLL_INTERVAL, until};
@@ -92,5 +93,5 @@ async fn store_outage_longer_than_the_lease_repeats_no_payment() {
     assert_eq!(bank.started.load(Ordering::SeqCst), PAYMENTS, "payments that were made");
     let (client, connection) = tokio_postgres::connect(&address, NoTls).await.unwrap();
     tokio::spawn(connection);
-    client.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();
+    client.batch_execute(&drop_schema_sql(&schema)).await.unwrap();
 }

@@ -11,6 +11,7 @@ use einmal::{Delivery, Policy, Position};
 use einmal_app::{Consumer, DurableRetries, Json, Service, handler, store};
 use einmal_bench::postgres::Server;
 use einmal_bench::{now, process};
+use einmal_services::postgres::drop_schema_sql;
 use sqlx::{PgPool, PgTransaction};
 
 /// The first retries follow each other quickly. After this time, only the probes for the end of an outage remain.
@@ -42,7 +43,7 @@ pub(crate) async fn run(dir: &Path, period: Duration) -> Result<()> {
 /// Returns the statements, the rows and the server's CPU seconds, each per second.
 async fn measure(server: &Server, consumers: usize, has_retry: bool, period: Duration) -> Result<[f64; 3]> {
     let (client, pid) = (server.client().await?, server.pid()?);
-    client.batch_execute("DROP SCHEMA IF EXISTS einmal CASCADE").await?;
+    client.batch_execute(&drop_schema_sql("einmal")).await?;
     let mut service = Service::builder(store::inbox(PgPool::connect(&server.address()).await?).await?);
     let (policy, mut processors) = (Policy::builder().lease(Duration::from_secs(30)).build()?, Vec::new());
     for number in 0..consumers {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use einmal_bench::kafka;
 use einmal_bench::postgres::Server;
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service, mariadb, which};
 use sqlx::{Connection, MySqlConnection};
 use tokio::runtime::Runtime;
@@ -20,7 +21,7 @@ use crate::run::{MARK, Run, Usage};
 use crate::subject::{Subject, Work};
 use crate::{Args, PARTITIONS};
 
-const RESET: &str = "DROP SCHEMA IF EXISTS einmal CASCADE; DROP TABLE IF EXISTS public.booked, public.seen;
+const RESET: &str = "DROP TABLE IF EXISTS public.booked, public.seen;
     CREATE TABLE public.booked (id text, cents int8); CREATE TABLE public.seen (id text PRIMARY KEY)";
 const TOTALS: &str =
     r#"SELECT count(*), count(DISTINCT id COLLATE "C"), count(DISTINCT xmin::text) FROM public.booked"#;
@@ -85,6 +86,7 @@ impl<'a> Rig<'a> {
         };
         let (client, mysql) = self.runtime.block_on(async {
             let client = self.server.client().await?;
+            client.batch_execute(&drop_schema_sql("einmal")).await?;
             client.batch_execute(RESET).await?;
             // Create Einmal's tables before the checkpoint.
             self.server.store().await?;

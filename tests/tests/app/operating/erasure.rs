@@ -9,6 +9,7 @@ use einmal::{
 };
 use einmal_postgres::{PostgresConfig, PostgresStore};
 use einmal_redis::{RedisConfig, RedisStore};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::redis::{Flavour, Server};
 use einmal_services::{Service, address_or_skip};
 use einmal_testkit::{Fault, FaultyStore, Method};
@@ -106,7 +107,7 @@ async fn interrupted_erasure_lets_no_duplicate_run_on_postgres() {
     let config = PostgresConfig::builder(&url).schema(&schema).build().unwrap();
     interrupt_erasures(PostgresStore::migrate_and_connect(config).await.unwrap()).await;
     let pool = sqlx::PgPool::connect(&url).await.unwrap();
-    sqlx::raw_sql(&format!("DROP SCHEMA {schema} CASCADE")).execute(&pool).await.unwrap();
+    sqlx::raw_sql(&drop_schema_sql(&schema)).execute(&pool).await.unwrap();
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use einmal::{DedupStore, SledTx};
 use einmal_app::postgres::{Isolation, PostgresConfig, PostgresStore, PostgresTx};
 use einmal_app::{Bytes, Consumer, Delivery, IntoHandler, Policy, Position, Service, State, handler, store};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service as Server, address_or_skip};
 use einmal_testkit::Settlement;
 use einmal_tests::inbox_worker::connect;
@@ -81,6 +82,6 @@ async fn different_keys_lose_no_update_of_one_row_on_postgres() {
             u8::try_from(client.query_one("TABLE total", &[]).await.unwrap().get::<_, i32>(0)).unwrap()
         };
         run(&store, handler(add).with_state((schema.clone(), lock)), total).await;
-        client.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();
+        client.batch_execute(&drop_schema_sql(&schema)).await.unwrap();
     }
 }

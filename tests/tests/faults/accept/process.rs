@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use einmal_postgres::{PostgresConfig, migrate};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service, address_or_skip};
 use einmal_tests::running::{POLL_INTERVAL, Progress, until};
 use einmal_tests::shared_store::LEASE;
@@ -49,7 +50,7 @@ impl StoreLocation {
     /// Drops the PostgreSQL schema. A test that fails does not get here, and leaves its schema behind.
     pub(super) async fn remove(self) {
         let Self::Postgres { address, schema } = self else { return };
-        connect(&address).await.batch_execute(&format!("DROP SCHEMA {schema} CASCADE")).await.unwrap();
+        connect(&address).await.batch_execute(&drop_schema_sql(&schema)).await.unwrap();
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use einmal::{DedupStore, Run};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Json, MemoryConfig, MemoryStore, Message, Policy, Sender, State, Steps, handler};
+use einmal_services::postgres::drop_schema_sql;
 use einmal_services::proxy::{Action, Direction, Hook, Proxy};
 use einmal_services::wait::until_async;
 use einmal_services::{Service, Url, address_or_skip, mariadb, server_folder};
@@ -62,7 +63,7 @@ impl Rig {
             create_tables(&*rig.pool).await;
             case(&rig).await;
             if kind == Kind::Postgres {
-                rig.pool.execute(&format!("DROP SCHEMA {schema} CASCADE")).await;
+                rig.pool.execute(&drop_schema_sql(&schema)).await;
             }
         }))
         .await;
