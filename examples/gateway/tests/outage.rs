@@ -10,7 +10,8 @@ mod rig;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use einmal_app::{DedupStore, store};
+use einmal_app::operator::{Filter, Operator};
+use einmal_app::store;
 use einmal_services::proxy::Proxy;
 use einmal_services::{faketime, mosquitto, skip};
 use rig::{Gateway, Receiver, SENSORS, broker, publish, reading_bytes};
@@ -139,9 +140,9 @@ async fn check(disk: &Path, received: &[usize], count: usize) {
         let totals: (usize, f64) = serde_json::from_slice(&totals).unwrap();
         assert_eq!(totals, (sent.len(), sent.iter().sum::<usize>() as f64), "the totals of sensor {sensor}");
     }
-    let queues = store.queue().unwrap().look().await.unwrap();
-    let dead_letters: u64 = queues.iter().flat_map(|queue| queue.dead.values()).sum();
-    assert_eq!(dead_letters, INVALID.len() as u64, "{queues:?}");
+    // A kill can store one dead letter twice. The operator lists it once, whereas the store's counts include the copy.
+    let dead_letters = Operator::new(store.clone()).dead_letters(&Filter::default(), 100).await.unwrap();
+    assert_eq!(dead_letters.len(), INVALID.len(), "{dead_letters:?}");
     store.close().await.unwrap();
 }
 
