@@ -29,16 +29,23 @@ struct HangAtCommit {
     target: Target,
     has_inserted: AtomicBool,
     is_committing: AtomicBool,
+    is_hanging: AtomicBool,
 }
 
 impl Hook for HangAtCommit {
     async fn on_frame(&self, direction: Direction, frame: &mut Vec<u8>) -> Action {
-        let (mut target, text) = (self.target.lock().unwrap(), String::from_utf8_lossy(frame));
+        // A response can arrive in several reads, and the program would continue if it received the last one.
+        if self.is_hanging.load(SeqCst) {
+            return Action::Discard;
+        }
+        let text = String::from_utf8_lossy(frame);
+        let mut target = self.target.lock().unwrap();
         let Some((payment, dropped)) = *target else { return Action::Forward };
         self.has_inserted.fetch_or(text.contains(&account(payment)), SeqCst);
         self.is_committing.fetch_or(self.has_inserted.load(SeqCst) && text.contains("COMMIT"), SeqCst);
         if self.is_committing.load(SeqCst) && direction == dropped {
             *target = None;
+            self.is_hanging.store(true, SeqCst);
             return Action::Discard;
         }
         Action::Forward
@@ -47,6 +54,17 @@ impl Hook for HangAtCommit {
 
 fn account(payment: u32) -> String {
     format!("account-{payment:04}")
+}
+
+/// Waits until the ledger has a row for `payment`, and returns the accounts of all its rows.
+async fn accounts_once_booked(pool: &MySqlPool, payment: u32) -> Vec<String> {
+    let mut booked = Vec::new();
+    until_async(&format!("payment {payment}"), TIMEOUT, async || {
+        booked = sqlx::query_scalar("SELECT account FROM ledger").fetch_all(pool).await.unwrap();
+        booked.contains(&account(payment))
+    })
+    .await;
+    booked
 }
 
 /// Kills the program at every third payment, alternately after and before its commit. Returns each payment's number of
@@ -76,9 +94,14 @@ async fn rows_after_kills(path: &str) -> Option<Vec<usize>> {
     command.current_dir(&folder).env("AMQP_URL", &broker).env("QUEUE", &queue);
     command.env("DATABASE_URL", format!("mysql://root@{}/app?ssl-mode=disabled", proxy.address()));
     for (kill, dropped) in (0..kills).zip([Direction::ToClient, Direction::ToBroker].into_iter().cycle()) {
-        *target.lock().unwrap() = Some((3 * kill + 1, dropped));
+        let payment = 3 * kill + 1;
+        *target.lock().unwrap() = Some((payment, dropped));
         let mut worker = Worker::spawn(&mut command);
         worker.until("the commit", |_| target.lock().unwrap().is_none());
+        if dropped == Direction::ToClient {
+            // The request has several statements, so its response can begin before the `COMMIT` has run.
+            accounts_once_booked(&pool, payment).await;
+        }
         drop(worker);
         until_async("the requeue", TIMEOUT, async || {
             channel.queue_declare(name(), durable, Default::default()).await.unwrap().consumer_count() == 0
@@ -86,12 +109,8 @@ async fn rows_after_kills(path: &str) -> Option<Vec<usize>> {
         .await;
     }
 
-    let (_worker, mut booked) = (Worker::spawn(&mut command), Vec::<String>::new());
-    until_async("the last payment", TIMEOUT, async || {
-        booked = sqlx::query_scalar("SELECT account FROM ledger").fetch_all(&pool).await.unwrap();
-        booked.contains(&account(last))
-    })
-    .await;
+    let _worker = Worker::spawn(&mut command);
+    let booked = accounts_once_booked(&pool, last).await;
     channel.queue_delete(name(), Default::default()).await.unwrap();
     Some((0..=last).map(|payment| booked.iter().filter(|row| **row == account(payment)).count()).collect())
 }
