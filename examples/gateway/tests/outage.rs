@@ -7,11 +7,12 @@
 mod aarch64;
 mod rig;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use einmal_app::operator::{Filter, Operator};
-use einmal_app::store;
+use einmal_app::{SledStore, store};
 use einmal_services::proxy::Proxy;
 use einmal_services::{faketime, mosquitto, skip};
 use rig::{Gateway, Receiver, SENSORS, broker, publish, reading_bytes};
@@ -140,10 +141,23 @@ async fn check(disk: &Path, received: &[usize], count: usize) {
         let totals: (usize, f64) = serde_json::from_slice(&totals).unwrap();
         assert_eq!(totals, (sent.len(), sent.iter().sum::<usize>() as f64), "the totals of sensor {sensor}");
     }
-    // A kill can store one dead letter twice. The operator lists it once, whereas the store's counts include the copy.
-    let dead_letters = Operator::new(store.clone()).dead_letters(&Filter::default(), 100).await.unwrap();
-    assert_eq!(dead_letters.len(), INVALID.len(), "{dead_letters:?}");
+    check_dead_letters(&store).await;
     store.close().await.unwrap();
+}
+
+/// A kill can store a dead letter twice. The operator lists it once if its message has an ID. Without an ID, the
+/// redelivery counts as a new message.
+async fn check_dead_letters(store: &SledStore) {
+    let dead_letters = Operator::new(store.clone()).dead_letters(&Filter::default(), 100).await.unwrap();
+    let mut copies = BTreeMap::<&str, usize>::new();
+    for dead_letter in &dead_letters {
+        let payload = dead_letter.delivery.as_ref().unwrap().payload().unwrap();
+        *copies.entry(str::from_utf8(payload).unwrap()).or_default() += 1;
+    }
+    assert!(copies.keys().eq(&BTreeSet::from(INVALID)), "{copies:?}");
+    for payload in INVALID.into_iter().filter(|payload| payload.contains(r#""id""#)) {
+        assert_eq!(copies.get(payload), Some(&1), "the dead letters of {payload}");
+    }
 }
 
 /// Runs `test` again in a private mount namespace. Returns an empty disk there, and `None` here.
