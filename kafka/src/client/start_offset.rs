@@ -24,7 +24,8 @@ impl ConsumerState {
         tracing::warn!(
             topic,
             id,
-            "topic {topic} was deleted and recreated. Its unprocessed messages are gone. The consumer rejoins its \
+            "topic {topic} was deleted and recreated, or the brokers' address now leads to another cluster, such as \
+             a mirror. If the topic was recreated, its unprocessed messages are gone. The consumer rejoins its \
              group and reads the new topic from the start"
         );
         self.lost_offsets.observe_recreation(topic, self.topic_ids.cluster.as_deref());
@@ -96,7 +97,8 @@ impl ConsumerState {
         tracing::warn!(
             topic = &**topic,
             partition,
-            "{tp} is read from its start, because the topic was recreated and the group has no offset for the new topic"
+            "{tp} is read from its start, because the topic was recreated or the cluster has changed, and the group \
+             has no offset for the new topic"
         );
         self.ledger.restart_epoch(topic, *partition, StartCheck::Checked);
     }

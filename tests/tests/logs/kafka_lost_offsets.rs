@@ -116,6 +116,10 @@ async fn recreation_that_a_running_consumer_has_reported_is_not_reported_again()
     worker.until("the record", || Ok(test.updates(true) == 1)).await.unwrap();
     test.topic.recreate().await.unwrap();
     worker.until("the recreation", || Ok(test.updates(false) == 1)).await.unwrap();
+    let causes = ["WARN", &test.topic.name, "was deleted and recreated", "leads to another cluster"];
+    assert_eq!(capture_logs().count(&causes), 1);
+    let rewind = ["WARN", &test.topic.name, "is read from its start", "or the cluster has changed"];
+    worker.until("the rewind", || Ok(capture_logs().count(&rewind) > 0)).await.unwrap();
     worker.stop().await.unwrap();
     test.topic.produce(1..2).unwrap();
     test.consume(&[1]).await;
