@@ -213,6 +213,8 @@ impl WebhookReceiverBuilder {
     /// arrival. That may differ from the order in which they happened. An event for which `key` returns `None` is
     /// unordered. This requires [`accept`](Self::build_accepting) mode.
     ///
+    /// Never fail or snooze to wait for another event of the same key, because that event is held behind this one.
+    ///
     /// ```
     /// # fn example(builder: einmal_http::webhook::WebhookReceiverBuilder) {
     /// let builder = builder.ordering_key(|event| {
