@@ -195,7 +195,8 @@ impl fmt::Display for StoreError {
             StoreErrorKind::Poisoned => "; restart the process",
             StoreErrorKind::Locked => "; stop the other process first",
             StoreErrorKind::Corrupt => {
-                "; nothing was deleted: restore a backup, or recover the intact records with `einmal export`"
+                "; nothing was deleted: restore a backup (of sled or fjall, into an empty directory), or recover \
+                 the intact records with `einmal export`"
             }
             StoreErrorKind::Closed | StoreErrorKind::Misuse => "",
         })

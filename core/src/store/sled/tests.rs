@@ -187,6 +187,7 @@ async fn damaged_files_are_an_error_or_lose_nothing() {
                 Err(error) => {
                     errors += 1;
                     assert_eq!(error.kind(), StoreErrorKind::Corrupt, "{name} {damage}: {error:?}");
+                    assert!(error.to_string().contains("into an empty directory"), "{error}");
                     // sled may rewrite its snapshot, but its data files must remain and the error must persist.
                     let after = files(&path);
                     assert!(["db", "conf"].iter().all(|file| after.contains_key(OsStr::new(file))));
