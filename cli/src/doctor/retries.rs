@@ -15,7 +15,8 @@ pub(super) fn check(operator: &Operator) -> Option<Finding> {
     if !store.shared {
         None
     } else if !operator.has_ordered_queue() {
-        let found = "durable retries are off, because the store has no ordered queue, so a failing message can delay others";
+        let found = "durable retries are off, because the store has no ordered queue, so a failing message can \
+                     delay others, and a long outage can dead-letter good messages";
         Some(Finding::unchecked(
             CHECK,
             found,
@@ -27,10 +28,10 @@ pub(super) fn check(operator: &Operator) -> Option<Finding> {
             "the store survives a failover, so failing messages wait in it by default",
         ))
     } else {
-        let unless = if store.transactional { " unless the handler uses the inbox" } else { "" };
+        let unless = if store.transactional { " unless the handler takes a transaction" } else { "" };
         let found = format!(
-            "durable retries are off by default{unless}, so a failing message can delay others: a failover could lose \
-             the only copy of a waiting message"
+            "durable retries are off by default{unless}, because a failover could lose the only copy of a waiting \
+             message; a failing message can then delay others, and a long outage can dead-letter good messages"
         );
         Some(Finding::unchecked(CHECK, found, ACCEPT_RISK))
     }
@@ -47,7 +48,8 @@ pub(super) fn infer(findings: &[Finding]) -> Finding {
             "put it on a persistent volume, or set `durable_retries(None)`",
         ),
         None => {
-            let found = "without an inbox, durable retries are off by default if a failover could lose waiting messages";
+            let found = "unless the handler takes a transaction, durable retries are off by default if a failover \
+                         could lose waiting messages";
             Finding::unchecked(CHECK, found, ACCEPT_RISK)
         }
     }

@@ -20,6 +20,10 @@ pub fn check_file_system(path: &Path) -> Finding {
     let path = std::path::absolute(path).unwrap_or_default();
     let nearest = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
     let kind = nearest.and_then(|path| file_system_type(&mounts, &path)).unwrap_or("unknown");
+    check_type(kind)
+}
+
+fn check_type(kind: &str) -> Finding {
     let found = format!("the type of the store's file system is {kind}");
     let volatile = |event: &str| {
         Finding::warning(
@@ -30,7 +34,9 @@ pub fn check_file_system(path: &Path) -> Finding {
     };
     match kind {
         "tmpfs" | "ramfs" | "devtmpfs" => volatile("the machine restarts"),
-        "overlay" | "fuse.fuse-overlayfs" => volatile("the container is replaced"),
+        "overlay" | "fuse.fuse-overlayfs" => {
+            volatile("the container is replaced, or when a device with a read-only overlay restarts")
+        }
         "ext3" | "ext4" | "xfs" | "btrfs" | "zfs" | "f2fs" | "ubifs" => Finding::passed(CHECK, found),
         _ => Finding::unchecked(CHECK, format!("{found}, which may not honor fsync and file locks"), FIX),
     }
@@ -85,4 +91,16 @@ pub(super) fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
 #[cfg(not(unix))]
 pub(super) fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
     metadata.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlay_warning_names_containers_and_devices() {
+        let warning = check_type("overlay").to_string();
+        assert!(warning.contains("the container is replaced"), "{warning}");
+        assert!(warning.contains("a device with a read-only overlay restarts"), "{warning}");
+    }
 }

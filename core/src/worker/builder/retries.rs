@@ -70,8 +70,9 @@ pub(super) fn resolve(
             tracing::warn!(
                 scope,
                 store = store.name,
-                "durable retries are off, so a failing message can delay others: the store would hold the only copy of \
-                 a waiting message, and may lose it in a restart or a failover; set \
+                "durable retries are off, so a failing message can delay others, and with the default settings an \
+                 outage of more than about five minutes dead-letters good messages. They are off because the store \
+                 would hold the only copy of a waiting message, and may lose it in a restart or a failover; set \
                  `durable_retries(DurableRetries::default())` to accept that risk, or `durable_retries(None)` to \
                  silence this warning"
             );
@@ -106,8 +107,9 @@ pub(super) fn resolve(
     if has_broker && !retries.waits_in_place && store.is_on_volatile_disk {
         tracing::warn!(
             scope,
-            "the store holds the only copy of each message that waits for a retry, but is on a container's own file \
-             system or in memory: move it to a persistent volume, or set `durable_retries(None)`"
+            "the store holds the only copy of each message that waits for a retry, but is in memory or on an \
+             overlay file system, so replacing the container or restarting the device can lose those messages: move the \
+             store to a persistent volume, or set `durable_retries(None)`"
         );
     }
     let keeps_breaker = explicit.has_breaker_choice || (settings.is_own_loop && retries.waits_in_place);

@@ -43,6 +43,8 @@ async fn store_that_can_lose_messages_leaves_them_in_the_broker_and_names_the_se
     push(&mut running, "a1").await;
     assert_eq!((scene.stored().await, running.source.settled().len()), (0, 0));
     assert_eq!(logs.messages("durable_retries(DurableRetries::default())").len(), 1);
+    let outage = "with the default settings an outage of more than about five minutes dead-letters";
+    assert_eq!(logs.messages(outage).len(), 1);
 }
 
 #[tokio::test]
