@@ -108,7 +108,8 @@ impl ProducerErrors {
             Code::MessageTimedOut | Code::OperationTimedOut => match &state.last {
                 Some(cause) => format!("no confirmation for the topic {topic} at {brokers}: {cause}"),
                 None => format!(
-                    "no confirmation for the topic {topic} at {brokers}: check the state of its partitions"
+                    "no confirmation for the topic {topic} at {brokers}: check the state of its partitions, and \
+                     whether a quota such as producer_byte_rate throttles this client"
                 ),
             },
             Code::Fatal | Code::PurgeQueue | Code::PurgeInflight => state
@@ -157,5 +158,17 @@ pub(super) fn describe_rejection(code: Code, topic: &str, message: &Outgoing) ->
             }
             None => format!("the topic {topic} rejects the record: {code}"),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeout_without_a_known_cause_names_partitions_and_quotas() {
+        let errors = ProducerErrors::new(&ClientConfig::new(), None);
+        let reason = errors.describe(Code::MessageTimedOut, "receipts");
+        assert!(reason.contains("its partitions") && reason.contains("a quota"), "{reason}");
     }
 }
