@@ -38,7 +38,9 @@ async fn ids_and_fingerprints_of_nats_and_sqs_match_the_releases_since_0_1_3() {
     let computed = claims.iter().map(|(key, fingerprint)| {
         (key.scope().as_str().to_owned(), key.id().as_str().to_owned(), *fingerprint)
     });
-    for release in [Release::V0_1_3, Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7] {
+    for release in
+        [Release::V0_1_3, Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7, Release::V0_1_8]
+    {
         assert_eq!(Vec::from_iter(computed.clone()), release.identities("broker-ids.jsonl"));
     }
 }
@@ -47,11 +49,18 @@ async fn ids_and_fingerprints_of_nats_and_sqs_match_the_releases_since_0_1_3() {
 async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_the_releases_since_0_1_3() {
     let Some(mosquitto) = einmal_services::mosquitto::program_or_skip() else { return };
     let computed = format_ids::compute(&mosquitto).await.unwrap();
-    let all = [Release::V0_1_3, Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7]
-        .into_iter()
-        .flat_map(|release| {
-            release.identities("format-ids.jsonl").into_iter().map(move |identity| (release, identity))
-        });
+    let all = [
+        Release::V0_1_3,
+        Release::V0_1_4,
+        Release::V0_1_5,
+        Release::V0_1_6,
+        Release::V0_1_7,
+        Release::V0_1_8,
+    ]
+    .into_iter()
+    .flat_map(|release| {
+        release.identities("format-ids.jsonl").into_iter().map(move |identity| (release, identity))
+    });
     for (release, (scope, id, released)) in all {
         if scope.starts_with("SchemaRegistry") && !cfg!(feature = "secure") {
             continue;

@@ -102,6 +102,11 @@ async fn sled_store_of_0_1_7_opens_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn sled_store_of_0_1_8_opens_and_its_work_is_finished() {
+    open_and_check::<Sled>(Release::V0_1_8, "sled").await;
+}
+
+#[tokio::test]
 async fn fjall_store_of_0_1_4_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_4, "fjall").await;
 }
@@ -119,6 +124,11 @@ async fn fjall_store_of_0_1_6_opens_and_its_work_is_finished() {
 #[tokio::test]
 async fn fjall_store_of_0_1_7_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_7, "fjall").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_1_8_opens_and_its_work_is_finished() {
+    open_and_check::<Fjall>(Release::V0_1_8, "fjall").await;
 }
 
 #[tokio::test]
@@ -150,6 +160,14 @@ async fn export_of_0_1_7_is_imported_and_its_work_is_finished() {
     tokio::join!(
         Box::pin(import_and_check::<Sled>(Release::V0_1_7)),
         Box::pin(import_and_check::<Fjall>(Release::V0_1_7))
+    );
+}
+
+#[tokio::test]
+async fn export_of_0_1_8_is_imported_and_its_work_is_finished() {
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_1_8)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_1_8))
     );
 }
 
