@@ -9,6 +9,7 @@ use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::address::{self, Address, PlainText};
 use crate::isolation::Isolation;
+use crate::pool_password::PoolPassword;
 
 /// The maximum length of a schema name or table prefix, in bytes. PostgreSQL truncates identifiers at 63 bytes.
 const MAX_NAME: usize = 32;
@@ -53,6 +54,8 @@ pub struct PostgresConfig {
     pub(crate) skip_hostname_check: bool,
     pub(crate) plain_text: Option<PlainText>,
     pub(crate) password: Option<Password>,
+    /// Applies if `password` is not set.
+    pub(crate) pool_password: Option<PoolPassword>,
 }
 
 /// The limits on the number of keys and on the size of a stored result.
@@ -110,6 +113,7 @@ impl PostgresConfig {
             address: address.into(),
             user: None,
             password: None,
+            pool_password: None,
             names: Names { schema: "einmal".to_owned(), prefix: String::new() },
             max_keys: None,
             max_keys_per_scope: None,
@@ -166,6 +170,7 @@ pub struct PostgresConfigBuilder {
     address: String,
     user: Option<String>,
     password: Option<Password>,
+    pub(crate) pool_password: Option<PoolPassword>,
     names: Names,
     max_keys: Option<u64>,
     max_keys_per_scope: Option<u64>,
@@ -319,6 +324,8 @@ impl PostgresConfigBuilder {
     pub fn build(self) -> Result<PostgresConfig, InvalidSetting> {
         let Address { mut server, tls, skip_hostname_check, plain_text, pooler } =
             Address::read(&self.address, self.tls, self.pooler)?;
+        // The pool's later passwords belong to the pool's user.
+        let has_pools_user = self.user.as_deref().is_none_or(|user| server.get_user() == Some(user));
         if let Some(user) = self.user {
             server.user(user);
         }
@@ -373,6 +380,7 @@ impl PostgresConfigBuilder {
             skip_hostname_check,
             plain_text,
             password: self.password,
+            pool_password: self.pool_password.filter(|_| has_pools_user),
         })
     }
 }

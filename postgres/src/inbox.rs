@@ -161,7 +161,8 @@ impl<P> fmt::Debug for Inbox<P> {
 /// Creates an [`Inbox`] in the database of a sqlx `PgPool` or a SeaORM `DatabaseConnection`, and creates or updates
 /// the schema `einmal` if the role may do so.
 ///
-/// The store opens four connections of its own, with the pool's address and login. For other settings, use
+/// The store opens four connections of its own, with the pool's address and login. Each new connection uses the pool's
+/// current password, as long as the pool's user, host, port and database are unchanged. For other settings, use
 /// [`inbox_with`].
 ///
 /// These connections don't use the pool's TLS library. They need the feature `tls` (`postgres-tls` in `einmal-app`),

@@ -119,6 +119,7 @@ mod monitor;
 mod optional;
 mod pipeline;
 mod pool;
+mod pool_password;
 mod pooler;
 mod purge;
 mod queue;

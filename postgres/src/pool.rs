@@ -78,6 +78,7 @@ impl Connections {
         let current_server = CurrentServer::default();
         let context = ConnectContext {
             password: config.password.clone(),
+            pool_password: config.pool_password.clone(),
             has_connected: Arc::default(),
             current_server: current_server.clone(),
             limit_remedy: connection_limit_remedy(config).into(),

@@ -22,6 +22,7 @@ use tokio_postgres::{Config, Error, Socket};
 use crate::begin::{EarlyBegin, TimeLimits};
 use crate::error::{CallError, connect_error, error_chain, is_tls_refused, is_tls_required};
 use crate::heartbeat::Heartbeat;
+use crate::pool_password::PoolPassword;
 use crate::server::{CurrentServer, ServerInfo};
 
 /// A connection that is checked out of a pool.
@@ -45,6 +46,7 @@ pub(crate) struct Manager {
 #[derive(Clone)]
 pub(crate) struct ConnectContext {
     pub(crate) password: Option<Password>,
+    pub(crate) pool_password: Option<PoolPassword>,
     pub(crate) has_connected: Arc<AtomicBool>,
     pub(crate) current_server: CurrentServer,
     /// What to do if the server has too many connections.
@@ -119,6 +121,8 @@ impl Manager {
                     server.password(
                         password.get().await.map_err(|error| CallError::unavailable(error_chain(&error)))?,
                     );
+                } else if let Some(password) = context.pool_password.as_ref().and_then(PoolPassword::get) {
+                    server.password(password);
                 }
                 let connected = match server.connect(tls.clone()).await {
                     // A server can offer TLS, and then fail the handshake or admit this role only without it.

@@ -11,6 +11,11 @@ use percent_encoding::percent_decode_str;
 use super::errors::POOL_REMEDY;
 use super::{ClientError, TxPool};
 use crate::config::{PostgresConfig, PostgresConfigBuilder};
+use crate::pool_password::PoolPassword;
+
+fn decode(password: &str) -> String {
+    percent_decode_str(password).decode_utf8_lossy().into_owned()
+}
 
 /// Builds a store's configuration from a pool's `location`, and the password and query of the URL that sqlx formats.
 fn store_config(
@@ -18,7 +23,7 @@ fn store_config(
     password: Option<&str>,
     query: &HashMap<String, String>,
 ) -> PostgresConfigBuilder {
-    let password = password.map(|password| percent_decode_str(password).decode_utf8_lossy());
+    let password = password.map(decode);
     let value = |name: &str| query.get(name).map(String::as_str);
     // sqlx formats a certificate either as `file: <path>` or as its PEM text.
     let file = |name: &'static str| (name, value(name).and_then(|value| value.strip_prefix("file: ")));
@@ -98,11 +103,13 @@ macro_rules! pool {
             }
 
             fn store_config(&self) -> Option<PostgresConfigBuilder> {
-                let options = self.connect_options();
                 // Only the URL reveals the password and the certificates. sqlx panics when it formats some hosts and
                 // users, such as an IPv6 address, so they are replaced.
-                let plain = (*options).clone().host("localhost").username("user");
-                let url = $sqlx::ConnectOptions::to_url_lossy(&plain);
+                let to_url = |options: &$sqlx::postgres::PgConnectOptions| {
+                    $sqlx::ConnectOptions::to_url_lossy(&options.clone().host("localhost").username("user"))
+                };
+                let options = self.connect_options();
+                let url = to_url(&options);
                 let socket = options.get_socket().map(|folder| folder.to_string_lossy());
                 let port = options.get_port().to_string();
                 let location = [
@@ -112,7 +119,20 @@ macro_rules! pool {
                     ("dbname", options.get_database()),
                     ("options", options.get_options()),
                 ];
-                Some(store_config(&location, url.password(), &url.query_pairs().into_owned().collect()))
+                let mut config = store_config(&location, url.password(), &url.query_pairs().into_owned().collect());
+                let pool = self.clone();
+                config.pool_password = Some(PoolPassword::follow(move || {
+                    let options = pool.connect_options();
+                    let login = (
+                        options.get_username().to_owned(),
+                        options.get_host().to_owned(),
+                        options.get_socket().cloned(),
+                        options.get_port(),
+                        options.get_database().map(str::to_owned),
+                    );
+                    (login, to_url(&options).password().map(decode))
+                }));
+                Some(config)
             }
 
             fn explain(error: &Self::Error) -> ClientError {

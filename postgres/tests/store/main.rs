@@ -40,6 +40,8 @@ mod lookup;
 mod managed;
 mod monitor;
 mod pool_capacity;
+#[cfg(feature = "sqlx-0_8")]
+mod pool_password;
 #[cfg(all(unix, feature = "sqlx-0_8"))]
 mod pool_tls;
 mod pooler;
