@@ -9,13 +9,17 @@ use std::time::Duration;
 use einmal::__private::log_repeated;
 use einmal::worker::{HealthCell, IssueKind};
 use rdkafka::error::RDKafkaErrorCode as Code;
+use rdkafka::statistics::Partition;
 
-use self::partitions::{PartitionHealth, StalledPartition};
+use self::partitions::{PartitionHealth, StalledPartition, THROTTLED};
 use self::topics::TopicHealth;
 use crate::names;
+use crate::source::TopicPartition;
 
 /// An error that the client normally repeats is considered resolved when it has not been reported for this long.
 const ISSUE_TTL: Duration = Duration::from_secs(60);
+/// The high watermark in a fetch response with an error. Before any response, it is -1001.
+const REFUSED_FETCH: i64 = -1;
 
 /// All health issues that a consumer's poll thread reports.
 pub(crate) const ISSUES: [IssueKind; 10] = [
@@ -194,8 +198,9 @@ impl ClientHealth {
         all_fetched: bool,
         now: Duration,
     ) {
-        if !all_fetched || !stalled.is_empty() {
-            // The client reports no errors for a partition that it does not fetch, so their absence proves nothing.
+        if !all_fetched || stalled.iter().any(|(_, cause)| *cause != THROTTLED) {
+            // The client reports no errors for a partition that it does not fetch, so their absence proves nothing. A
+            // throttled partition is fetched in its turn.
             self.unreadable.values_mut().for_each(|reported_at| *reported_at = now);
         }
         self.partitions.observe_statistics(is_member, stalled, now);
@@ -207,6 +212,14 @@ impl ClientHealth {
     /// Returns whether the client has named a cause for its stall that a new client would meet too.
     pub(crate) fn needs_operator(&self) -> bool {
         self.is_denied || !self.unreadable.is_empty()
+    }
+
+    /// Returns whether a cause that the client has named comes before the throttle of this partition. The client does
+    /// not name the partition, and one that only waits for its turn must not count as failing.
+    pub(crate) fn explains_stall(&self, tp: &TopicPartition, statistics: &Partition, now: Duration) -> bool {
+        let is_refused = self.is_denied && statistics.hi_offset == REFUSED_FETCH;
+        let may_be_unreadable = !self.unreadable.is_empty() && self.partitions.has_missed_its_turn(tp, now);
+        is_refused || may_be_unreadable
     }
 
     fn unreadable(&mut self, cause: String, reason: &str, now: Duration) {
@@ -321,6 +334,34 @@ mod tests {
             "Decompression (codec 0x1) of message at 9 of 80 bytes failed: Local: Invalid compressed data";
         client_health.record_error(Code::BadCompression, corrupt, SECOND);
         assert!(only_reason(&health).contains("damaged"));
+    }
+
+    #[test]
+    fn unreadable_batch_explains_only_a_throttled_partition_that_has_missed_its_turn() {
+        let (health, mut client_health) = new();
+        let tp = std::sync::Arc::new(TopicPartition { topic: "orders".into(), partition: 0 });
+        client_health.set_can_work(true);
+        client_health.observe_statistics(true, vec![(tp.clone(), THROTTLED)], true, SECOND);
+        assert!(!client_health.explains_stall(&tp, &Partition::default(), 61 * SECOND));
+        client_health.record_error(Code::NotImplemented, ZSTD, 2 * SECOND);
+        assert!(!client_health.explains_stall(&tp, &Partition::default(), 60 * SECOND));
+        assert!(client_health.explains_stall(&tp, &Partition::default(), 61 * SECOND));
+        // A partition that waits for its turn does not keep the issue alive.
+        client_health.observe_statistics(true, vec![(tp, THROTTLED)], true, 50 * SECOND);
+        client_health.expire(62 * SECOND);
+        assert!(health.read().reasons.is_empty());
+    }
+
+    #[test]
+    fn missing_acl_explains_only_a_partition_whose_fetch_was_refused() {
+        let (_, mut client_health) = new();
+        let tp = TopicPartition { topic: "orders".into(), partition: 0 };
+        let refused = Partition { hi_offset: REFUSED_FETCH, ..Partition::default() };
+        // A former leader refuses a fetch too.
+        assert!(!client_health.explains_stall(&tp, &refused, SECOND));
+        client_health.record_error(Code::TopicAuthorizationFailed, "Fetch from broker 1 failed", SECOND);
+        assert!(client_health.explains_stall(&tp, &refused, SECOND));
+        assert!(!client_health.explains_stall(&tp, &Partition::default(), SECOND));
     }
 
     #[test]

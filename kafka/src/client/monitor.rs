@@ -113,7 +113,10 @@ impl ConsumerState {
             } else if partition.is_paused() {
                 all_fetched &= measured.advanced;
                 None
-            } else if partition_stats.is_some_and(|partition_stats| self.throttles.delays(partition_stats)) {
+            } else if partition_stats.is_some_and(|partition_stats| {
+                self.throttles.delays(partition_stats)
+                    && !self.client_health.explains_stall(&tp, partition_stats, now)
+            }) {
                 // An unknown lag may hide messages too.
                 (measured.starved || measured.lag.is_none()).then_some(THROTTLED)
             } else {

@@ -5,10 +5,14 @@ use std::net::TcpStream;
 
 use anyhow::ensure;
 use bytes::BufMut;
-use einmal_kafka::KafkaWorker;
-use einmal_services::{Service, address_or_skip};
+use einmal::Identify;
+use einmal_kafka::{KafkaConfig, KafkaWorker};
+use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::{Topic, WAIT_TIMEOUT};
+use einmal_tests::kafka_acls::Resource;
+use einmal_tests::kafka_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
 use einmal_tests::kafka_worker::{Running, ids_of};
+use rustix::process::Signal;
 
 const ALTER_CLIENT_QUOTAS: i16 = 49;
 
@@ -46,6 +50,91 @@ async fn batch_above_the_quota_degrades_the_health_and_keeps_the_client() {
     worker.until_committed(&topic, &[1]).await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(0..1));
     worker.until_healthy().await.unwrap();
+    worker.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn withdrawn_acl_is_named_instead_of_the_quota_until_it_is_granted() {
+    const MESSAGES: usize = 300;
+    let test = "withdrawn_acl_is_named_instead_of_the_quota_until_it_is_granted";
+    if address_or_skip(Service::Kafka, test).is_none() {
+        return;
+    }
+    let Some(broker) = DedicatedBroker::start_with_acls().await.unwrap() else {
+        return skip(test, Service::Kafka, NO_DEDICATED_BROKER);
+    };
+    let address = broker.proxy.address();
+    set_quota(&address.to_string(), "throttled", Some(2_000.0));
+    let create = async |name| Topic::create(address.to_string(), name, 1, &[]).await.unwrap();
+    let (open, denied) = (create("open").await, create("denied").await);
+    // Both backlogs outlast the test, and the broker serves them in small batches.
+    for (topic, numbers) in [(&open, 0..MESSAGES), (&denied, MESSAGES..2 * MESSAGES)] {
+        let mut producer = topic.client();
+        topic.produce_with(producer.set("batch.num.messages", "1"), numbers, &"x".repeat(2_000)).unwrap();
+    }
+    let mut client = open.member();
+    client.set("client.id", "throttled").set("statistics.interval.ms", "500");
+    client.set("max.partition.fetch.bytes", "5000");
+    let config = KafkaConfig::builder(client).topics([&open.name, &denied.name]).build().unwrap();
+    let identify = Identify::default().shared_across_origins();
+    let (worker, runs) = Running::counting(KafkaWorker::builder(config).identify(identify)).unwrap();
+    worker.until("the first messages", || Ok(runs.ids() > 0)).await.unwrap();
+
+    let (open, denied) = (Resource::Topic(&open.name), Resource::Topic(&denied.name));
+    denied.allow_only_describe(address).unwrap();
+    worker.until_degraded("READ ACL on the topic").await.unwrap();
+    let enough = runs.ids() + 12;
+    let progress = worker.until("progress on the other topic", || {
+        let health = worker.worker().health().read();
+        let reasons = health.reasons.join("; ");
+        ensure!(health.ready && reasons.contains("READ ACL") && !reasons.contains("quota"), "{health:?}");
+        Ok(runs.ids() >= enough)
+    });
+    progress.await.unwrap();
+
+    open.allow_only_describe(address).unwrap();
+    worker.until_not_ready("READ ACL on the topic").await.unwrap();
+    open.remove_restriction(address).unwrap();
+    denied.remove_restriction(address).unwrap();
+    worker.until_healthy().await.unwrap();
+    assert!(runs.ids() < MESSAGES, "the quota no longer applied");
+    worker.stop().await.unwrap();
+}
+
+/// The client fetches the batch again and again, which alone exceeds the quota.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undecompressable_batch_under_a_quota_fails_readiness() {
+    let test = "undecompressable_batch_under_a_quota_fails_readiness";
+    if address_or_skip(Service::Kafka, test).is_none() {
+        return;
+    }
+    let Some(mut broker) = DedicatedBroker::start().await.unwrap() else {
+        return skip(test, Service::Kafka, NO_DEDICATED_BROKER);
+    };
+    let address = broker.proxy.address().to_string();
+    set_quota(&address, "throttled", Some(1_000.0));
+    let topic = Topic::create(address, test, 1, &[]).await.unwrap();
+    let digits: String = (0..6_000).map(|_| rand::random_range('0'..='9')).collect();
+    topic.produce_with(topic.client().set("compression.type", "gzip"), 0..1, &digits).unwrap();
+    broker.signal(Signal::TERM).unwrap();
+    broker.wait().unwrap();
+    broker.damage(&topic.name, 0).unwrap();
+    broker.run().await.unwrap();
+
+    let mut client = topic.member();
+    client.set("client.id", "throttled").set("statistics.interval.ms", "1000").set("check.crcs", "false");
+    let (worker, _) = Running::counting(KafkaWorker::builder(topic.config(client).build().unwrap())).unwrap();
+    worker.until_degraded("can't be decompressed").await.unwrap();
+    let unready = worker.until("readiness to fail", || {
+        let health = worker.worker().health().read();
+        let reasons = health.reasons.join("; ");
+        ensure!(
+            reasons.contains("can't be decompressed") && !reasons.contains("raise the client"),
+            "{health:?}"
+        );
+        Ok(!health.ready)
+    });
+    unready.await.unwrap();
     worker.stop().await.unwrap();
 }
 

@@ -71,10 +71,16 @@ impl PartitionHealth {
         self.update_health(now);
     }
 
+    /// Returns whether the partition has been stalled for longer than a throttle normally delays it.
+    pub(super) fn has_missed_its_turn(&self, tp: &TopicPartition, now: Duration) -> bool {
+        self.stalled.get(tp).is_some_and(|(since, _)| now.saturating_sub(*since) >= THROTTLED_TIMEOUT)
+    }
+
     fn update_health(&self, now: Duration) {
         let timeout = |cause: &str| if cause == THROTTLED { THROTTLED_TIMEOUT } else { STALL_TIMEOUT };
         let is_reportable = |since: Duration, cause: &str| {
-            self.last_error.is_some() || now.saturating_sub(since) >= timeout(cause)
+            // A client error says nothing about a partition that waits for its turn.
+            (self.last_error.is_some() && cause != THROTTLED) || now.saturating_sub(since) >= timeout(cause)
         };
         let stalled = || self.stalled.iter().filter(|(_, (since, cause))| is_reportable(*since, cause));
         let names = format_list(&stalled().map(|(partition, _)| &**partition).collect::<Vec<_>>());
