@@ -237,6 +237,15 @@ async fn observe_mode_runs_duplicates_and_work_without_a_valid_id() {
 }
 
 #[tokio::test]
+async fn device_listing_has_no_limit_on_its_ids() {
+    let folder = tempfile::tempdir().unwrap();
+    let once = device::open(folder.path().to_str().unwrap(), &ManualClock::new()).await.unwrap();
+    once.call("a", "", returns(1)).await.unwrap();
+    let keys_left = once.store().stats().await.unwrap().keys_left;
+    assert!(keys_left.is_none_or(|left| left > u64::from(u32::MAX)), "{keys_left:?}");
+}
+
+#[tokio::test]
 async fn device_listing_remembers_an_id_after_a_weekend_off_and_a_boot_with_a_future_date() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().to_str().unwrap();

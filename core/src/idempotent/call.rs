@@ -118,7 +118,7 @@ impl<S: DedupStore> Idempotent<S> {
     ///
     /// **An embedded store also counts the time during which it is closed.** A device therefore forgets its IDs if it
     /// is off for a weekend, or boots once with a date in the future. On a device, use the listing in the manual's
-    /// `docs/guides/core-api.md#changing-the-retention`, which sets `count_downtime(false)` and a longer retention.
+    /// `docs/guides/edge.md#without-a-service`, which sets `count_downtime(false)` and a longer retention.
     ///
     /// For another [retention](crate::PolicyBuilder::retention), or any other setting, use
     /// [`without_handler`](Idempotent::without_handler).

@@ -39,11 +39,9 @@ fn http_guides_show_the_tested_scope_function() {
 }
 
 #[test]
-fn guides_show_the_tested_wrapper_for_a_device() {
+fn edge_guide_shows_the_tested_wrapper_for_a_device() {
     let source = code("tests/essentials/idempotent_call/device.rs");
     let listing = source.replace(", clock: &super::ManualClock", "").replace(".clock(clock.shared())", "");
-    for guide in ["core-api", "edge"] {
-        let page = read(&root().join(format!("docs/guides/{guide}.md")));
-        assert!(page.contains(&format!("{listing}```")), "{guide}.md lacks:\n{listing}");
-    }
+    let page = read(&root().join("docs/guides/edge.md"));
+    assert!(page.contains(&format!("{listing}```")), "edge.md lacks:\n{listing}");
 }
