@@ -40,6 +40,7 @@ pub(crate) struct Manager {
     /// Connections that were opened before this time are not reused.
     invalidated_at: Mutex<Option<Instant>>,
     current_server: CurrentServer,
+    pool_password: Option<PoolPassword>,
 }
 
 /// The connection state that both pools of a store share.
@@ -112,6 +113,7 @@ impl Manager {
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
         let current_server = context.current_server.clone();
+        let pool_password = context.pool_password.clone();
         let connect = move || -> Connecting {
             let mut server = server.clone();
             let tls = tls.clone();
@@ -169,7 +171,7 @@ impl Manager {
                 })
             })
         };
-        Self { connect: Box::new(connect), invalidated_at: Mutex::new(None), current_server }
+        Self { connect: Box::new(connect), invalidated_at: Mutex::new(None), current_server, pool_password }
     }
 
     /// Returns whether the connection is open, and still leads to the right server.
@@ -196,6 +198,10 @@ impl managed::Manager for Manager {
     }
 
     async fn recycle(&self, session: &mut Session, metrics: &Metrics) -> RecycleResult<CallError> {
+        // A renewed password must be read before the pool switches to another user, even if no connection is opened.
+        if let Some(password) = &self.pool_password {
+            password.get();
+        }
         if !self.is_reusable(session, metrics) {
             return Err(RecycleError::message("the connection is closed or outdated"));
         }

@@ -103,10 +103,19 @@ macro_rules! pool {
             }
 
             fn store_config(&self) -> Option<PostgresConfigBuilder> {
+                use $sqlx::postgres::PgConnectOptions;
+
                 // Only the URL reveals the password and the certificates. sqlx panics when it formats some hosts and
                 // users, such as an IPv6 address, so they are replaced.
-                let to_url = |options: &$sqlx::postgres::PgConnectOptions| {
+                let to_url = |options: &PgConnectOptions| {
                     $sqlx::ConnectOptions::to_url_lossy(&options.clone().host("localhost").username("user"))
+                };
+                let has_same_login = |first: &PgConnectOptions, other: &PgConnectOptions| {
+                    first.get_username() == other.get_username()
+                        && first.get_host() == other.get_host()
+                        && first.get_socket() == other.get_socket()
+                        && first.get_port() == other.get_port()
+                        && first.get_database() == other.get_database()
                 };
                 let options = self.connect_options();
                 let url = to_url(&options);
@@ -121,17 +130,9 @@ macro_rules! pool {
                 ];
                 let mut config = store_config(&location, url.password(), &url.query_pairs().into_owned().collect());
                 let pool = self.clone();
-                config.pool_password = Some(PoolPassword::follow(move || {
-                    let options = pool.connect_options();
-                    let login = (
-                        options.get_username().to_owned(),
-                        options.get_host().to_owned(),
-                        options.get_socket().cloned(),
-                        options.get_port(),
-                        options.get_database().map(str::to_owned),
-                    );
-                    (login, to_url(&options).password().map(decode))
-                }));
+                let current = move || pool.connect_options();
+                let password_of = move |options: &PgConnectOptions| to_url(options).password().map(decode);
+                config.pool_password = Some(PoolPassword::follow(options.clone(), current, has_same_login, password_of));
                 Some(config)
             }
 

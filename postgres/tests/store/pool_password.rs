@@ -106,7 +106,8 @@ async fn store_keeps_its_last_password_when_the_pool_changes_its_user_or_address
     let store = open(pool.clone()).await;
     server.set_password("app", "second").await;
     pool.set_connect_options(server.login("app", "second"));
-    server.reconnect(&store).await;
+    // The store's connections stay open until the pool has another login.
+    store.stats().await.unwrap();
 
     server.set_password("other", "foreign").await;
     let foreign = server.login("app", "foreign");
