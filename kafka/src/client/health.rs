@@ -11,7 +11,7 @@ use einmal::worker::{HealthCell, IssueKind};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::statistics::Partition;
 
-use self::partitions::{PartitionHealth, StalledPartition, THROTTLED};
+use self::partitions::{PartitionHealth, StalledPartition};
 use self::topics::TopicHealth;
 use crate::names;
 use crate::source::TopicPartition;
@@ -190,7 +190,7 @@ impl ClientHealth {
     }
 
     /// Records from the client's statistics whether it is a group member and which partitions are stalled.
-    /// `all_fetched` is false if a paused partition has made no progress.
+    /// `all_fetched` is false if a partition is stalled without a throttle, or is paused and has made no progress.
     pub(crate) fn observe_statistics(
         &mut self,
         is_member: bool,
@@ -198,9 +198,8 @@ impl ClientHealth {
         all_fetched: bool,
         now: Duration,
     ) {
-        if !all_fetched || stalled.iter().any(|(_, cause)| *cause != THROTTLED) {
-            // The client reports no errors for a partition that it does not fetch, so their absence proves nothing. A
-            // throttled partition is fetched in its turn.
+        if !all_fetched {
+            // The client reports no errors for a partition that it does not fetch, so their absence proves nothing.
             self.unreadable.values_mut().for_each(|reported_at| *reported_at = now);
         }
         self.partitions.observe_statistics(is_member, stalled, now);
@@ -295,6 +294,7 @@ const fn advice(code: Code) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use super::partitions::THROTTLED;
     use super::*;
 
     pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -346,10 +346,12 @@ mod tests {
         client_health.record_error(Code::NotImplemented, ZSTD, 2 * SECOND);
         assert!(!client_health.explains_stall(&tp, &Partition::default(), 60 * SECOND));
         assert!(client_health.explains_stall(&tp, &Partition::default(), 61 * SECOND));
-        // A partition that waits for its turn does not keep the issue alive.
-        client_health.observe_statistics(true, vec![(tp, THROTTLED)], true, 50 * SECOND);
+        // A throttled partition does not keep the issue alive, so the quota is named once the batch is gone.
+        client_health.observe_statistics(true, vec![(tp.clone(), "it has lag")], true, 61 * SECOND);
         client_health.expire(62 * SECOND);
-        assert!(health.read().reasons.is_empty());
+        assert!(!client_health.explains_stall(&tp, &Partition::default(), 62 * SECOND));
+        client_health.observe_statistics(true, vec![(tp, THROTTLED)], true, 62 * SECOND);
+        assert!(only_reason(&health).contains("consumer_byte_rate"));
     }
 
     #[test]

@@ -108,21 +108,23 @@ impl ConsumerState {
             }
             // The next maintenance ends this state, unless it waits for the brief check for lost offsets.
             let is_looked_up = matches!(partition.start, StartCheck::Checked | StartCheck::Found(None));
+            let throttled = partition_stats.filter(|partition_stats| self.throttles.delays(partition_stats));
             let problem = if !is_looked_up && !partition.is_new() {
                 Some("its committed offset can't be checked")
             } else if partition.is_paused() {
                 all_fetched &= measured.advanced;
                 None
-            } else if partition_stats.is_some_and(|partition_stats| {
-                self.throttles.delays(partition_stats)
-                    && !self.client_health.explains_stall(&tp, partition_stats, now)
-            }) {
+            } else if throttled
+                .is_some_and(|throttled| !self.client_health.explains_stall(&tp, throttled, now))
+            {
                 // An unknown lag may hide messages too.
                 (measured.starved || measured.lag.is_none()).then_some(THROTTLED)
             } else {
                 let starved = measured.starved.then_some("it has lag, but the client fetches no messages");
                 fetch_problem(statistics, &tp, self.fetch_timeout).or(starved)
             };
+            // A throttled partition is fetched in its turn.
+            all_fetched &= problem.is_none() || throttled.is_some();
             // Only a fetch updates the offsets in the statistics.
             let current = partition_stats.filter(|_| problem.is_none() && !partition.is_paused());
             if let Some((offset, open_for)) = partition.lag.track_transaction(current, now)
