@@ -6,7 +6,7 @@
 //! | Default | `Service::builder` | `AmqpWorker::builder` |
 //! |---|---|---|
 //! | Retention of outcomes | 8 days | 24 hours |
-//! | Durable retries | On if the store is durable enough, such as sled or a PostgreSQL inbox | Off |
+//! | Durable retries | On if the store is durable enough, such as sled, or PostgreSQL if the handler takes a transaction | Off |
 //! | Dead letters | In the store, and also in a dead-letter queue that you declare or name | Only in the queue `<queue>.dead-letter` |
 //!
 //! In the repository, `docs/reference/defaults.md` lists the other differences.

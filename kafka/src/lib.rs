@@ -6,7 +6,7 @@
 //! | Default | `Service::builder` | `KafkaWorker::builder` |
 //! |---|---|---|
 //! | Retention of outcomes | 8 days | 24 hours |
-//! | Durable retries | On if the store is durable enough, such as sled or a PostgreSQL inbox | Off |
+//! | Durable retries | On if the store is durable enough, such as sled, or PostgreSQL if the handler takes a transaction | Off |
 //! | Dead letters | In the store | Only in the topic `<topic>.dead-letter` |
 //!
 //! In the repository, `docs/reference/defaults.md` lists the other differences.

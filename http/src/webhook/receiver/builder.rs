@@ -213,7 +213,7 @@ impl WebhookReceiverBuilder {
     /// arrival. That may differ from the order in which they happened. An event for which `key` returns `None` is
     /// unordered. This requires [`accept`](Self::build_accepting) mode.
     ///
-    /// Never fail or snooze to wait for another event of the same key, because that event is held behind this one.
+    /// Never fail or snooze to wait for another event of the same key, because the awaited event is held meanwhile.
     ///
     /// ```
     /// # fn example(builder: einmal_http::webhook::WebhookReceiverBuilder) {
