@@ -69,7 +69,8 @@ pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Unknown {
-    /// Settles the message without storing an outcome.
+    /// Settles the message without storing an outcome. It waits for its turn under a
+    /// [rate limit](crate::Consumer::rate_limit), but does not count against it, unless a layer wraps the router.
     Skip,
     /// Retries the message, because a newer version of the program may know its type. As for an
     /// [unavailable](Failure::unavailable) dependency, no attempt is counted, and the consumer's health is degraded.
@@ -446,6 +447,15 @@ impl Run for RouterRun {
 
     fn begins_immediately(&self) -> bool {
         self.handlers().all(Run::begins_immediately)
+    }
+
+    fn __private_is_unrouted(&self, context: &Context) -> bool {
+        let Ok(index) = self.0.select(context) else { return true };
+        match index.and_then(|index| self.0.routes.get(index)) {
+            // A route or a fallback can be another router.
+            Some(route) => route.__private_is_unrouted(context),
+            None => !self.1 || self.0.fallback.__private_is_unrouted(context),
+        }
     }
 
     fn tx_capacity(&self, context: &Context) -> Option<&TxCapacity> {

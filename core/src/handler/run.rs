@@ -69,6 +69,13 @@ pub trait Run: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether this message reaches none of the user's code, because a router has no route for it. A wrapper
+    /// that runs code of its own must not forward this call.
+    #[doc(hidden)]
+    fn __private_is_unrouted(&self, _: &Context) -> bool {
+        false
+    }
+
     /// Returns the pool in which this message needs a slot before its handler starts. A handler that begins its
     /// transaction later returns `None`, and takes its slot then.
     #[doc(hidden)]

@@ -24,7 +24,7 @@ use crate::outcome::{CANCELLED, FailReason, truncate_reason};
 use crate::policy::OnLate;
 use crate::store::only;
 use crate::store::tx_capacity::TxSlot;
-use crate::unwind::{Caught, drop_caught, panic_text};
+use crate::unwind::{Caught, caught, drop_caught, panic_text};
 
 /// Returns what may have kept a handler with this slot beyond its time limit.
 pub(super) fn time_limit_hint(slot: Option<&TxSlot>) -> &'static str {
@@ -255,6 +255,15 @@ pub(in crate::flow) async fn run(
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))
         }
     };
+    // A handler's own `ignore()` and a `recover` check may have called the dependency that the rate limit protects.
+    if matches!(attempt_error, AttemptError::Ignored)
+        && flow.control.as_ref().is_some_and(|control| control.rate_interval().is_some())
+        && !recover::is_needed(flow, lease)
+        && caught(|| handler.__private_is_unrouted(&context)) == Some(true)
+    {
+        gate.cancel();
+        lease.admission.refund(spent);
+    }
     lease.has_failed_slowly =
         flow.clock.monotonic() >= began + crate::flow::outcome::retries::recent::SLOW_FAILURE;
     lease.set_effect_possible(!has_returned);
