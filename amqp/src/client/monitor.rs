@@ -211,7 +211,8 @@ impl ConsumerState {
         let problem = (is_lasting && self.in_order && self.single_active() == Some(false)).then(|| {
             format!(
                 "the queue {queue:?} has several consumers, so its messages run out of order although this consumer is \
-                 ordered: run one replica, or declare the queue with `x-single-active-consumer`"
+                 ordered: run one replica and stop it before its replacement starts, or declare the queue with \
+                 `x-single-active-consumer`"
             )
         });
         self.health.issue(IssueKind::CompetingConsumers).set_degraded(problem);
