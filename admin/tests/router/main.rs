@@ -13,3 +13,4 @@ mod payloads;
 mod projection;
 mod queues;
 mod reruns;
+mod waiting;

@@ -16,6 +16,8 @@ mod retries;
 mod split_events;
 mod steps;
 mod stores;
+#[cfg(feature = "serve")]
+mod waiting;
 
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -19,6 +19,7 @@ use einmal::{
     Clock, Context, DedupKey, DedupStore, Failure, Idempotent, MemoryStore, MessageId, Scope, Settings, Tls,
 };
 use einmal_http::webhook::{AddressGuard, Endpoint, Provider, WebhookDestination, WebhookReceiver};
+use einmal_test_support::logs::Logs;
 use einmal_testkit::ManualClock;
 use http::{Request, Response};
 use http_body_util::BodyExt;
@@ -250,6 +251,23 @@ async fn single_url_recovers_from_a_410_without_a_restart() {
             (error_class(&destination, message_with(status)).await, mock.requests()),
             (class, requests)
         );
+    }
+}
+
+#[tokio::test]
+async fn error_after_a_410_says_when_the_url_is_tried_again() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    // 2027-01-15T08:00:00Z.
+    clock.set_wall(einmal::Timestamp::from_micros(1_800_000_000_000_000));
+    let destination = mock.destination(&clock);
+    let logs = Logs::default();
+    let _logging = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    deliver(&destination, message_with("410")).await.unwrap_err();
+    assert_eq!(logs.count(&["410", "2027-01-15T08:15:00Z"]), 1, "{}", logs.text());
+    for (minutes, end) in [(0, "08:15:00Z"), (14, "08:15:00Z"), (1, "08:30:00Z")] {
+        clock.advance(minutes * 60 * SECOND);
+        let error = deliver(&destination, message_with("410")).await.unwrap_err().to_string();
+        assert!(error.contains(end), "{error}");
     }
 }
 

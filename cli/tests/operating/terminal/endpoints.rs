@@ -63,3 +63,13 @@ fn pause_names_the_parts_of_a_scope_that_keep_running() {
     assert_eq!(test.json(0, "pause webhook:shop/orders --yes")["still_running"].as_array().unwrap().len(), 1);
     assert_contains(&test.expect_exit(0, "stats"), &["running: can't be paused"]);
 }
+
+#[test]
+fn stats_does_not_miss_a_worker_in_a_service_with_only_routes() {
+    let test = TestWorker::empty();
+    let service = service(&test).serve(listener().0, Router::new());
+    let _running = test.runtime.block_on(async { Running::start(service) });
+    until("a report", || test.expect_exit(0, "stats").contains("webhook:shop/orders"));
+    let stats = test.expect_exit(0, "stats");
+    assert!(!stats.contains("No worker"), "{stats}");
+}

@@ -37,6 +37,19 @@ impl Adapter for NoBroker {
     }
 }
 
+pub(super) async fn open_store(deployment: &Deployment) -> Arc<dyn DedupStore> {
+    let address = &deployment.address;
+    match deployment.kind {
+        StoreKind::Postgres => {
+            let config = PostgresConfig::new(address).unwrap();
+            einmal_postgres::migrate(&config).await.unwrap();
+            Arc::new(PostgresStore::connect(config).await.unwrap())
+        }
+        StoreKind::Redis => Arc::new(RedisStore::connect(RedisConfig::new(address).unwrap()).await.unwrap()),
+        _ => Arc::new(SledStore::open(SledConfig::new(address).unwrap()).await.unwrap()),
+    }
+}
+
 /// Starts a worker whose handler requests its delays, so that only an operator ends them.
 fn deploy(test: &mut TestWorker, deployment: &Deployment, retries: DurableRetries) {
     let address = &deployment.address;
@@ -54,21 +67,13 @@ fn deploy(test: &mut TestWorker, deployment: &Deployment, retries: DurableRetrie
         })
     };
     let worker = test.runtime.block_on(async {
-        let store: Arc<dyn DedupStore> = match deployment.kind {
-            StoreKind::Postgres => {
-                let config = PostgresConfig::new(address).unwrap();
-                einmal_postgres::migrate(&config).await.unwrap();
-                Arc::new(PostgresStore::connect(config).await.unwrap())
+        let store: Arc<dyn DedupStore> = if deployment.kind == StoreKind::Sled {
+            if test.sled.is_none() {
+                test.sled = Some(SledStore::open(SledConfig::new(address).unwrap()).await.unwrap());
             }
-            StoreKind::Redis => {
-                Arc::new(RedisStore::connect(RedisConfig::new(address).unwrap()).await.unwrap())
-            }
-            _ => {
-                if test.sled.is_none() {
-                    test.sled = Some(SledStore::open(SledConfig::new(address).unwrap()).await.unwrap());
-                }
-                Arc::new(test.sled.clone().unwrap())
-            }
+            Arc::new(test.sled.clone().unwrap())
+        } else {
+            open_store(deployment).await
         };
         let builder = WorkerBuilder::new(NoBroker, WorkerConfig::default()).lanes(Lanes::Key);
         builder.durable_retries(retries).build(store, handler).unwrap()

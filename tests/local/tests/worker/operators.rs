@@ -11,6 +11,7 @@ mod pause;
 mod queries;
 mod queues;
 mod redrive;
+mod relays;
 mod retries;
 mod steps;
 

@@ -1,0 +1,67 @@
+//! Tests the recovery of messages that were parked at a step that must not repeat.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::{Kind, Site, until};
+use crate::terminal::{PROGRAM, assert_contains, expect_exit};
+
+const PAGE: &str = include_str!("../../../../../docs/operations/dead-letters.md");
+
+/// Sends messages whose step fails, waits until they are parked, and then fixes the provider.
+fn park(site: &Site, kind: Kind, names: &[&str]) {
+    for name in names {
+        site.send(kind, name, name);
+    }
+    until("the dead letters", || site.dead_letters(kind).len() == names.len());
+    for name in names {
+        site.receiver.fix(name);
+    }
+}
+
+#[test]
+fn parked_message_names_its_last_error_and_no_preview_promises_that_it_runs() {
+    let kinds = [Kind::Broker, Kind::Job, Kind::JobFromOutbox];
+    let site = Site::on_sled(&kinds);
+    for kind in kinds {
+        let name = format!("once-{kind:?}-0");
+        park(&site, kind, &[&name]);
+        for line in [format!("get {name}"), format!("dead-letters --scope {}", kind.scope())] {
+            assert_contains(&site.expect_exit(0, &line), &["parked", "the provider hung up"]);
+        }
+    }
+    assert_contains(&site.expect_exit(0, "dead-letters"), &["is parked again"]);
+    let preview = site.expect_exit(2, "redrive");
+    assert_contains(&preview, &[" 0 will run", "3 will be parked again"]);
+
+    site.expect_exit(0, "force mail once-Broker-0 --yes");
+    assert_contains(&site.expect_exit(2, "redrive"), &["1 will run", "2 will be parked again"]);
+}
+
+#[test]
+fn loop_in_the_manual_runs_only_the_listed_ids_once() {
+    let (_, section) = PAGE.split_once(" Messages with steps\n").unwrap();
+    let (_, script) = section.split_once("```sh\n").unwrap();
+    let (script, _) = script.split_once("```").unwrap();
+
+    let site = Site::on_sled(&[Kind::Broker]);
+    let listed = ["once-a-0", "--once 'b' $HOME-0", "once-c-0"];
+    let unlisted = ["once-a-0-0", "once-d-0"];
+    park(&site, Kind::Broker, &[&listed[..], &unlisted].concat());
+    site.send(Kind::Broker, "once-completed", "a");
+    let folder = tempfile::tempdir().unwrap();
+    // The file is from a spreadsheet: it has CRLF, an empty line, IDs that are not parked, and no final line break.
+    let lines = [listed[0], "", "once-completed", "unknown", listed[1], listed[0], listed[2]];
+    std::fs::write(folder.path().join("not-sent.txt"), lines.join("\r\n")).unwrap();
+
+    let programs = Path::new(PROGRAM).parent().unwrap().display();
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).current_dir(folder.path()).stdin(Stdio::null());
+    shell.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()));
+    shell.env("EINMAL_STORE", &site.deployment.address);
+    for _ in 0..2 {
+        let printed = expect_exit(0, &mut shell);
+        assert_eq!(site.receiver.effects(""), [&["once-completed"][..], &listed].concat(), "{printed}");
+        assert_eq!(site.dead_letters(Kind::Broker), unlisted);
+    }
+}
