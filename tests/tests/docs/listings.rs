@@ -16,7 +16,7 @@ fn guides_show_the_tested_code() {
     for (guide, listing) in [
         ("batches", code("tests/tests/app/key_fairness/sorted_locks.rs")),
         ("testing", code("tests/clients/tests/clients/inbox/outage_test.rs")),
-        ("existing-application", code("tests/clients/tests/clients/inbox/bad_data.rs")),
+        ("errors", code("tests/clients/tests/clients/inbox/bad_data.rs")),
         ("other-clients", code("tests/clients/tests/clients/inbox/tx_pool.rs")),
         ("other-clients", code("examples/tests/own_delivery/listing.rs")),
         ("../operations/postgresql", code("tests/clients/tests/clients/inbox/pool_options.rs")),
@@ -26,6 +26,13 @@ fn guides_show_the_tested_code() {
         let page = read(&root().join(format!("docs/guides/{guide}.md")));
         assert!(page.contains(&format!("{listing}```")), "{guide}.md lacks:\n{listing}");
     }
+}
+
+#[test]
+fn stock_recipe_has_the_tested_function_for_bad_data() {
+    let source = code("tests/clients/tests/clients/inbox/bad_data.rs");
+    let function = &source[source.find("fn ").unwrap()..];
+    assert!(code("examples/stock_table/src/main.rs").contains(function), "the recipe lacks:\n{function}");
 }
 
 #[test]

@@ -1,11 +1,12 @@
-//! Tests what "Before you switch" in `docs/guides/existing-application.md` says about errors and bad data.
+//! Tests what "Before you switch" in `docs/guides/existing-application.md` says about errors, and the function for
+//! bad data in `docs/guides/errors.md`.
 
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Json, State, Steps, handler, store};
 use serde_json::json;
 use sqlx::{Executor, PgPool, PgTransaction};
 
-use super::bad_data::registrations;
+use super::bad_data::reject_bad_data;
 use super::{BAD_VALUE, Database};
 
 /// These are the handlers for which the manual's test must fail.
@@ -40,14 +41,27 @@ async fn inbox_notices_a_discarded_error_of_the_server() {
 
 #[tokio::test]
 async fn bad_data_is_dead_lettered_by_its_first_attempt_and_an_old_row_is_accepted() {
+    #[derive(serde::Deserialize)]
+    struct User {
+        id: i64,
+        email: Option<String>,
+    }
+    async fn insert(Json(user): Json<User>, tx: &mut PgTransaction<'static>) -> anyhow::Result<()> {
+        // The old consumer may have written this row before the switch.
+        let sql = "INSERT INTO users (id, email) VALUES ($1, $2) ON CONFLICT (id) DO NOTHING";
+        sqlx::query(sql).bind(user.id).bind(user.email).execute(&mut **tx).await?;
+        Ok(())
+    }
     let Some(database) = Database::create().await else { return };
     let pool = &database.observer;
-    let test = Harness::with_store(store::inbox(pool.clone()).await.unwrap(), registrations());
+    let registrations = handler(insert).classify(reject_bad_data);
+    let test = Harness::with_store(store::inbox(pool.clone()).await.unwrap(), registrations);
     let register =
         async |id: i64, email: &str| test.deliver(&id.to_string(), &json!({"id": id, "email": email})).await;
     // A missing table is not the message's fault.
     assert_eq!(register(2, "bob@example.com").await, Outcome::Retry);
-    let before_the_switch = "CREATE TABLE public.users (id bigint PRIMARY KEY, email text UNIQUE); \
+    let before_the_switch = "CREATE TABLE public.users \
+        (id bigint PRIMARY KEY, email text NOT NULL UNIQUE CHECK (email LIKE '%@%')); \
         INSERT INTO users VALUES (1, 'ada@example.com')";
     pool.execute(before_the_switch).await.unwrap();
 
@@ -55,8 +69,17 @@ async fn bad_data_is_dead_lettered_by_its_first_attempt_and_an_old_row_is_accept
     assert_eq!(register(2, "bob@example.com").await, Outcome::Handled);
     assert_eq!(register(3, "eve\0@example.com").await, Outcome::DeadLettered);
     assert_eq!(register(4, "ada@example.com").await, Outcome::DeadLettered);
+    assert_eq!(register(5, "eve").await, Outcome::DeadLettered);
+    assert_eq!(test.deliver("6", &json!({"id": 6})).await, Outcome::DeadLettered);
     let errors = Vec::from_iter(test.dead_letters().into_iter().map(|letter| letter.last_error.unwrap()));
     assert!(errors[0].contains("22021") && errors[1].contains("23505"), "{errors:?}");
+    assert!(errors[2].contains("23514") && errors[3].contains("23502"), "{errors:?}");
+
+    // The row that a foreign key refers to may still arrive.
+    let foreign_key = "CREATE TABLE public.invited (id bigint PRIMARY KEY); \
+        ALTER TABLE users ADD FOREIGN KEY (id) REFERENCES invited NOT VALID";
+    pool.execute(foreign_key).await.unwrap();
+    assert_eq!(register(7, "joe@example.com").await, Outcome::Retry);
     let ids: Vec<i64> = sqlx::query_scalar("SELECT id FROM users ORDER BY id").fetch_all(pool).await.unwrap();
     assert_eq!(ids, [1, 2]);
     database.remove().await;
