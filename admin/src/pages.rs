@@ -1,6 +1,7 @@
 //! The pages that display the store's state. The handlers that change it are in the `actions` module.
 
 pub(crate) mod audit;
+pub(crate) mod content;
 pub(crate) mod dead_letter;
 pub(crate) mod dead_letters;
 pub(crate) mod keys;

@@ -30,8 +30,8 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/search", get(pages::search::show))
         .route("/message", get(pages::message::show))
         .route("/audit", get(pages::audit::show))
-        .route("/look", post(pages::dead_letter::reveal))
-        .route("/download", post(pages::dead_letter::download))
+        .route("/look", post(pages::content::reveal))
+        .route("/download", post(pages::content::download))
         // A GET shows the confirmation page, and only a POST performs the action.
         .route("/move", get(dead_letters::confirm).post(dead_letters::execute))
         .route("/decide", get(decide::confirm).post(decide::execute))

@@ -88,7 +88,8 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         };
         let state = history.key.as_ref().map(|key| key.state);
         let effect_on_steps = decision.effect_on_steps(state, &history.steps);
-        let is_unknown = state.is_none() && effect_on_steps.is_none();
+        let is_unknown =
+            state.is_none() && effect_on_steps.is_none() && (is_rerun || history.stored.is_none());
         if is_unknown {
             hint = crate::get::suggest_full_id(&store.operator, Some(key.scope()), key.id()).await?;
             // The rows of transactional steps outlive the record, and only a stored request lets them write again.

@@ -1,26 +1,31 @@
 //! `einmal get`: finds one message, and shows its state, steps, dead letters and audit log entries.
 
+mod log_form;
+
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::Result;
-use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive, error_heading};
+use einmal::__private::{WaitingMessages, entry_of, find_waiting, is_cancelled, reveal_entry};
+use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive, QueueEntry, error_heading};
 use einmal::store::{RecordQuery, State};
-use einmal::{DedupKey, MessageId, Scope, StepState, Timestamp};
+use einmal::{DedupKey, Delivery, MessageId, Scope, StepState, Timestamp};
 use serde::Serialize;
 
 use crate::args::GlobalArgs;
+use crate::confirm::ActorArgs;
 use crate::exit::Exit;
 use crate::inspect::{audit_table, format_next_run, reason, state_label};
+use crate::message::{self, MessageJson};
 use crate::output::{errln, json, outln};
 use crate::store::{self, Store};
 use crate::text::{self, local_time, relative_time, sanitize, shell_word};
-use crate::{dead_letters, filter, progress, redrive, scope};
+use crate::{dead_letters, filter, progress, queue, redrive, scope};
 
 /// The number of pages of records that are scanned before the search is limited to the known scopes.
 const MIN_SCANNED_PAGES: usize = 4;
-/// The longest queue that is read to find out which message another is held behind.
-const MAX_SCANNED_ENTRIES: u64 = 10_000;
+/// The length of an outbox message's ID.
+const UUID_LEN: usize = 36;
 
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "einmal get [OPTIONS] [SCOPE] <ID>")]
@@ -28,12 +33,17 @@ pub(crate) struct GetArgs {
     /// The scope. If it is omitted, all scopes are searched.
     #[arg(value_name = "SCOPE", allow_hyphen_values = true)]
     first: OsString,
-    /// The message ID.
+    /// The message ID. Without a scope, it may also be the SCOPE/ID that a log line shows as `key`.
     #[arg(allow_hyphen_values = true)]
     id: Option<OsString>,
-    /// In a large store, scan every record, so that small and idle scopes are searched too.
+    /// In a large store, scan every record and every queue, so that small and idle scopes are searched too.
     #[arg(long, conflicts_with = "id")]
     all_scopes: bool,
+    /// Also show the payload and headers of a message that waits in the store. The access is recorded in the audit log.
+    #[arg(long)]
+    payload: bool,
+    #[command(flatten)]
+    audit: ActorArgs,
 }
 
 #[derive(Serialize)]
@@ -43,71 +53,182 @@ struct MessageHistory {
     #[serde(flatten)]
     history: KeyHistory,
     past_redrives: Vec<PastRedrive>,
+    /// Its entry, if it waits in a queue for any reason.
+    queue_entry: Option<QueueEntry>,
 }
 
 impl MessageHistory {
     fn exists(&self) -> bool {
-        self.history.key.is_some() || !self.history.letters.is_empty() || !self.history.steps.is_empty()
+        let KeyHistory { key, letters, steps, stored, .. } = &self.history;
+        key.is_some() || !letters.is_empty() || !steps.is_empty() || stored.is_some()
+    }
+}
+
+#[derive(Serialize)]
+struct HistoryWithMessage<'a> {
+    #[serde(flatten)]
+    history: &'a MessageHistory,
+    #[serde(flatten)]
+    message: Option<MessageJson<'a>>,
+}
+
+/// The messages that a search has found, and where it has not searched.
+#[derive(Default)]
+struct Search {
+    found: Vec<MessageHistory>,
+    skipped_scopes: bool,
+    unread_queues: BTreeSet<String>,
+}
+
+impl Search {
+    fn has_match(&self) -> bool {
+        self.found.iter().any(MessageHistory::exists)
     }
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     let scope = args.id.as_ref().map(|_| filter::scope(&args.first)).transpose()?;
-    let id = filter::id(args.id.as_ref().unwrap_or(&args.first))?;
+    let logged_keys =
+        if scope.is_none() { log_form::keys(&args.first.to_string_lossy()) } else { Vec::new() };
+    // A scope and an ID together can be too long for an ID.
+    let id = match (filter::id(args.id.as_ref().unwrap_or(&args.first)), logged_keys.first()) {
+        (Err(_), Some(key)) => key.id().clone(),
+        (id, _) => id?,
+    };
     let work = async |store: &mut Store| {
-        let operator = store.operator.snapshot();
-        let (keys, is_complete) = match &scope {
-            Some(scope) => (
-                [scope::resolve_key(&operator, DedupKey::new(scope.clone(), id.clone())).await?].into(),
-                true,
-            ),
-            None => find(&operator, &id, args.all_scopes).await?,
-        };
-        let mut found = Vec::new();
-        for dedup_key in keys {
-            let past_redrives = operator.past_redrives(&dedup_key).await?;
-            found.push(MessageHistory {
-                past_redrives,
-                history: operator.history(&dedup_key).await?,
-                dedup_key,
-            });
+        if args.payload {
+            store.require_write("showing payloads, which is audited,")?;
         }
-        found.retain(|found| {
-            found.exists() || !found.history.audit.is_empty() || !found.past_redrives.is_empty()
-        });
-        if global.json {
-            json(&found)?;
-        } else {
-            for (index, message) in found.iter().enumerate() {
-                outln!("{}{}", if index == 0 { "" } else { "\n" }, text::describe_key(&message.dedup_key));
-                print(&store.operator, message).await?;
+        let operator = store.operator.snapshot();
+        let mut search = search(&operator, scope.as_ref(), &id, args.all_scopes).await?;
+        for key in &logged_keys {
+            if search.has_match() {
+                break;
+            }
+            let logged = self::search(&operator, Some(key.scope()), key.id(), args.all_scopes).await?;
+            if logged.has_match() {
+                search = logged;
+            } else {
+                search.unread_queues.extend(logged.unread_queues);
             }
         }
-        let exists = found.iter().any(MessageHistory::exists);
-        let hint = if exists { None } else { suggest_full_id(&operator, scope.as_ref(), &id).await? };
-        Ok((exists, is_complete, store.name.clone(), hint))
+        show(global, args, store, &search.found).await?;
+        if search.has_match() {
+            return Ok(Exit::Success);
+        }
+        explain_absence(&operator, &store.name, scope.as_ref(), &id, &search).await?;
+        Ok(Exit::NotDone)
     };
-    let (false, is_complete, name, hint) = store::with_store(global, work).await? else {
-        return Ok(Exit::Success);
+    store::with_store(global, work).await
+}
+
+async fn search(
+    operator: &Operator,
+    scope: Option<&Scope>,
+    id: &MessageId,
+    reads_everything: bool,
+) -> Result<Search> {
+    let (mut keys, is_complete) = match scope {
+        Some(scope) => {
+            ([scope::resolve_key(operator, DedupKey::new(scope.clone(), id.clone())).await?].into(), true)
+        }
+        None => find(operator, id, reads_everything).await?,
     };
-    if let Some(hint) = hint {
-        errln!("Found no record with the exact ID \"{}\" in {name}.\n{hint}", sanitize(id.as_str()));
-        return Ok(Exit::NotDone);
+    let WaitingMessages { found: waiting, unread_queues } =
+        find_waiting(operator, scope, id, reads_everything).await?;
+    keys.extend(waiting.iter().map(|(key, _)| key.clone()));
+    let mut found = Vec::new();
+    for dedup_key in keys {
+        let past_redrives = operator.past_redrives(&dedup_key).await?;
+        let mut history = operator.history(&dedup_key).await?;
+        if let Some((_, stored)) = waiting.iter().find(|(key, _)| *key == dedup_key) {
+            history.stored = Some(stored.clone());
+        }
+        let queue_entry = history.stored.as_ref().and_then(entry_of).cloned();
+        found.push(MessageHistory { dedup_key, history, past_redrives, queue_entry });
     }
-    if !is_complete {
-        errln!("Those scopes have no record of \"{}\" in {name}.", sanitize(id.as_str()));
-        return Ok(Exit::NotDone);
+    found
+        .retain(|found| found.exists() || !found.history.audit.is_empty() || !found.past_redrives.is_empty());
+    Ok(Search { found, skipped_scopes: !is_complete, unread_queues: unread_queues.into_iter().collect() })
+}
+
+async fn show(global: &GlobalArgs, args: &GetArgs, store: &Store, found: &[MessageHistory]) -> Result<()> {
+    let mut messages = Vec::new();
+    for one in found {
+        messages.push(if args.payload { reveal(args, store, one).await? } else { None });
     }
+    let both = found.iter().zip(&messages);
+    if global.json {
+        let with_messages = both.map(|(history, message)| HistoryWithMessage {
+            history,
+            message: message.as_ref().map(|message| MessageJson::new(Some(message))),
+        });
+        return Ok(json(&with_messages.collect::<Vec<_>>())?);
+    }
+    for (index, (one, message)) in both.enumerate() {
+        outln!("{}{}", if index == 0 { "" } else { "\n" }, text::describe_key(&one.dedup_key));
+        print(&store.operator, one, message.as_ref()).await?;
+    }
+    Ok(())
+}
+
+/// Returns the content of a waiting message, or says why there is none.
+async fn reveal(args: &GetArgs, store: &Store, found: &MessageHistory) -> Result<Option<Delivery>> {
+    let mut message = None;
+    if let (Some(stored), Some(entry)) = (&found.history.stored, &found.queue_entry) {
+        message =
+            reveal_entry(&store.operator, &stored.queue, &entry.handle, &args.audit.actor(), "view").await?;
+    }
+    let name = text::describe_key(&found.dedup_key);
+    let id = shell_word(found.dedup_key.id().as_str());
+    match (&message, &found.history.stored, &found.queue_entry) {
+        (Some(_), ..) => {}
+        (None, Some(_), None) => {
+            errln!(
+                "The queue of {name} is too long to search. To read all of it:\n  einmal get --all-scopes --payload {id}"
+            );
+        }
+        (None, ..) if !found.history.letters.is_empty() => {
+            errln!("{name} is a dead letter. To see its payload:\n  einmal dead-letters --payload --id {id}");
+        }
+        (None, ..) => errln!("{name} does not wait in the store, so the store has no payload of it."),
+    }
+    Ok(message)
+}
+
+async fn explain_absence(
+    operator: &Operator,
+    name: &str,
+    scope: Option<&Scope>,
+    id: &MessageId,
+    search: &Search,
+) -> Result<()> {
+    let shown = sanitize(id.as_str());
     let in_scope =
         scope.map(|scope| format!(" in the scope \"{}\"", sanitize(scope.as_str()))).unwrap_or_default();
-    errln!(
-        "There is no record of \"{}\"{in_scope} in {name}: it was never delivered, or its record has expired or was deleted.",
-        sanitize(id.as_str())
-    );
-    if !in_scope.is_empty() {
-        errln!("If the scope may be wrong, leave it out to search all scopes.");
+    if let Some(hint) = suggest_full_id(operator, scope, id).await? {
+        errln!("Found no record with the exact ID \"{shown}\" in {name}.\n{hint}");
+    } else if !search.unread_queues.is_empty() {
+        errln!(
+            "Found no record of \"{shown}\"{in_scope} in {name}, but these queues are too long to search: {}. To read \
+             all of them:\n  einmal get --all-scopes {}",
+            sanitize(Vec::from_iter(search.unread_queues.iter().map(String::as_str)).join(", ")),
+            shell_word(id.as_str())
+        );
+    } else if search.skipped_scopes {
+        errln!("Those scopes have no record of \"{shown}\" in {name}.");
+    } else {
+        errln!(
+            "There is no record of \"{shown}\"{in_scope} in {name}: it was never delivered, or its record has expired or was deleted."
+        );
+        if id.as_str().len() == UUID_LEN {
+            errln!("An outbox message leaves no record once its destination has confirmed it.");
+        }
+        if scope.is_some() {
+            errln!("If the scope may be wrong, leave it out to search all scopes.");
+        }
     }
-    Ok(Exit::NotDone)
+    Ok(())
 }
 
 /// Returns a hint if `id` may be one part of a webhook's ID. Only the first records of each webhook are searched.
@@ -148,18 +269,12 @@ pub(crate) async fn suggest_full_id(
 }
 
 /// Describes the state of a message that is, or may be, held behind an earlier message of its ordering key.
-async fn held_state(operator: &Operator, history: &KeyHistory) -> Result<Option<String>> {
-    let (Some(key), Some(stored)) = (&history.key, &history.stored) else { return Ok(None) };
-    if key.state != State::Released || stored.entry.is_some() {
-        return Ok(None);
+fn held_state(key: &Key, history: &KeyHistory) -> Option<String> {
+    let stored = history.stored.as_ref().filter(|_| key.state == State::Released)?;
+    match entry_of(stored) {
+        Some(entry) => entry.held_by.as_ref().map(|first| format!("held by {first}")),
+        None => Some("waiting to run, or held behind an earlier message of its key".to_owned()),
     }
-    let queues = operator.overview().await?.queues;
-    if queues.iter().any(|queue| queue.name == stored.queue && queue.waiting > MAX_SCANNED_ENTRIES) {
-        return Ok(Some("waiting to run, or held behind an earlier message of its key".to_owned()));
-    }
-    // The lookup fails if jobs of several scopes have this ID, and the record's own state will do then.
-    let entry = operator.entry(&stored.queue, key.key.id().as_str()).await.ok().flatten();
-    Ok(entry.and_then(|entry| entry.held_by).map(|first| format!("held by {first}")))
 }
 
 /// Returns the keys with `id` in any scope. Dead letters and the audit log are searched too, because they can outlive
@@ -174,7 +289,11 @@ async fn find(
     for archived in [false, true] {
         let filter = Filter { ids: vec![id.as_str().to_owned()], archived, ..Filter::default() };
         let dead_letters = operator.dead_letters(&filter, 1_000).await?;
-        found.extend(dead_letters.into_iter().filter_map(|dead_letter| dead_letter.key));
+        // The dead letter of an outbox message has no key, and its scope is its destination.
+        let in_scope = |scope: &str| Some(DedupKey::new(Scope::stored(scope)?, id.clone()));
+        found.extend(
+            dead_letters.into_iter().filter_map(|found| found.key.or_else(|| in_scope(&found.scope))),
+        );
     }
     let mut query = RecordQuery { id: Some(id.clone()), limit: 1_000, ..RecordQuery::default() };
     for pages in 1.. {
@@ -203,19 +322,27 @@ async fn find(
 
 async fn print(
     operator: &Operator,
-    MessageHistory { dedup_key, history, past_redrives }: &MessageHistory,
+    MessageHistory { dedup_key, history, past_redrives, queue_entry }: &MessageHistory,
+    message: Option<&Delivery>,
 ) -> Result<()> {
-    let held = held_state(operator, history).await?;
-    for (name, value) in
-        history.key.as_ref().map_or(vec![("state", "no record".to_owned())], |key| fields(key, held))
-    {
+    let is_sent_dead_letter = history.letters.iter().any(|dead_letter| dead_letter.key.is_none());
+    let fields = match (&history.key, queue_entry) {
+        (Some(key), _) => fields(key, held_state(key, history)),
+        (None, Some(entry)) => entry_fields(entry, operator.now()),
+        (None, None) if is_sent_dead_letter => vec![("state", "dead letter".to_owned())],
+        (None, None) => vec![("state", "no record".to_owned())],
+    };
+    for (name, value) in fields {
         outln!("  {name:<17}{}", sanitize(value));
     }
     if let Some(stored) = &history.stored {
         outln!("  waits in         the queue {}", sanitize(&stored.queue));
-        if let Some(error) = stored.entry.as_ref().and_then(|entry| entry.last_error.as_ref()) {
+        if let Some(error) = queue_entry.as_ref().and_then(|entry| entry.last_error.as_ref()) {
             outln!("  last error       {}", sanitize(&*error_heading(error)));
         }
+    }
+    if let Some(message) = message {
+        message::print(message)?;
     }
     for step in &history.steps {
         outln!("  step             {}: {} ({})", sanitize(&step.name), step.label(), local_time(step.at));
@@ -254,13 +381,26 @@ async fn print(
     Ok(())
 }
 
+/// Returns the labelled values of an entry without a record: an outbox message, or a job that has not run yet.
+fn entry_fields(entry: &QueueEntry, now: Timestamp) -> Vec<(&'static str, String)> {
+    let at = |at: Option<Timestamp>| at.map(|at| format!("{} ({})", local_time(at), relative_time(at, now)));
+    let fields = [
+        ("state", Some(queue::state_label(entry))),
+        ("next attempt", at(entry.due_at)),
+        ("failed attempts", (entry.failed_attempts > 0).then(|| entry.failed_attempts.to_string())),
+        ("waiting since", at(entry.since)),
+    ];
+    fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+}
+
 /// Returns the labelled values of a key.
 fn fields(key: &Key, held: Option<String>) -> Vec<(&'static str, String)> {
     let at =
         |at: Option<Timestamp>| at.map(|at| format!("{} ({})", local_time(at), relative_time(at, key.now)));
     let count = |count: u32| (count > 0).then(|| count.to_string());
+    let state = if is_cancelled(key) { "cancelled" } else { state_label(key.state) };
     let fields = [
-        ("state", held.or_else(|| Some(state_label(key.state).to_owned()))),
+        ("state", held.or_else(|| Some(state.to_owned()))),
         ("reason", reason(key)),
         ("worker", key.owner.clone()),
         ("lease expires", at(key.lease_until)),

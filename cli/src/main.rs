@@ -25,6 +25,7 @@ mod expire;
 mod filter;
 mod get;
 mod inspect;
+mod message;
 #[cfg(feature = "nats")]
 mod nats;
 mod offline;

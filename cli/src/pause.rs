@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use anyhow::Result;
 use einmal::__private::{EndpointReport, ignoring_pause};
 use einmal::Scope;
-use einmal::operator::{Pause, Report};
+use einmal::operator::{Actor, Pause, Report};
 use serde_json::json;
 
 use crate::args::GlobalArgs;
@@ -36,13 +36,29 @@ pub(crate) struct PauseOptions {
 
 /// Says who paused a scope, when and why.
 pub(crate) fn describe(Pause { scope, since, actor, .. }: &Pause) -> String {
-    let why = if actor.why.is_empty() { String::new() } else { format!(" ({})", sanitize(&actor.why)) };
     format!(
-        "\"{}\" was paused by {} at {}{why}.",
+        "\"{}\" was paused by {} at {}{}.",
         sanitize(scope.as_str()),
         sanitize(&actor.who),
-        local_time(*since)
+        local_time(*since),
+        reason(actor)
     )
+}
+
+/// Describes a pause whose scope no running worker has.
+pub(crate) fn describe_unused(Pause { scope, since, actor, .. }: &Pause) -> String {
+    format!(
+        "The pause of \"{}\", requested by {} at {}{}, stops nothing at present: no running worker has this scope. \
+         Workers that start later will be paused, but outbox destinations can't be paused.",
+        sanitize(scope.as_str()),
+        sanitize(&actor.who),
+        local_time(*since),
+        reason(actor)
+    )
+}
+
+fn reason(actor: &Actor) -> String {
+    if actor.why.is_empty() { String::new() } else { format!(" ({})", sanitize(&actor.why)) }
 }
 
 pub(crate) fn resume_command(scope: &Scope) -> String {

@@ -6,6 +6,7 @@ mod retries;
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
+use einmal::__private::{ONLY_COPY_WARNING, is_destination, is_only_copy};
 use einmal::operator::{EntryChange, EntryState, QueueEntry, RetryAction, error_heading};
 use serde_json::json;
 
@@ -25,7 +26,7 @@ pub(crate) enum Command {
     /// Group the messages and jobs that wait for a retry by error.
     #[command(alias = "retrying")]
     Retries {
-        /// A consumer's scope, or jobs:NAME. The default is all queues.
+        /// A consumer's scope, jobs:NAME, or an outbox destination. The default is all queues.
         queue: Option<String>,
     },
     /// Cancel a job or an outbox message.
@@ -150,7 +151,10 @@ async fn resolve(store: &Store, name: &str) -> Result<String> {
 
 /// Says why no worker acts on an entry that was made due.
 async fn explain_wait(store: &Store, queue: &str) -> Result<()> {
-    if let Some(pause) = store.operator.pauses().await?.iter().find(|pause| pause.holds_queue(queue)) {
+    let pause = store.operator.pauses().await?.into_iter().find(|pause| pause.holds_queue(queue));
+    if let Some(pause) = pause
+        && !is_destination(&store.operator, queue).await?
+    {
         errln!("Its workers are paused, so it waits for `{}`.", pause::resume_command(&pause.scope));
     } else if store
         .operator
@@ -163,6 +167,14 @@ async fn explain_wait(store: &Store, queue: &str) -> Result<()> {
         errln!("No worker or relay reads this queue, so this takes effect when one starts.");
     }
     Ok(())
+}
+
+/// Says what `run-now` can't end, because a relay has it only in its own memory.
+fn explain_relay_pause() {
+    errln!(
+        "If the receiver has responded with Retry-After or 410, the relay's pause continues until the time that its \
+         health issue or its log names, or until it restarts."
+    );
 }
 
 async fn list_queues(global: &GlobalArgs, store: &Store) -> Result<Exit> {
@@ -220,7 +232,7 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
     Ok(Exit::Success)
 }
 
-fn state_label(entry: &QueueEntry) -> String {
+pub(crate) fn state_label(entry: &QueueEntry) -> String {
     match &entry.held_by {
         _ if entry.cancel_requested => "cancelling".to_owned(),
         _ if entry.dead_letter_pending => "dead letter pending".to_owned(),
@@ -270,13 +282,22 @@ async fn change(
     let name = format!("\"{}\" in the queue \"{}\"", sanitize(id), sanitize(queue));
     let mut change = EntryChange::NotFound;
     let entry = store.operator.entry(queue, id).await?;
+    let is_for_destination =
+        entry.as_ref().is_some_and(|entry| entry.key.is_none()) && !queue.starts_with("jobs:");
     if let Some(entry) = &entry {
         errln!("Store: {}\nAbout to {verb} {name} (state: {}).", store.name, sanitize(state_label(entry)));
         if let Some(error) = &entry.last_error {
             errln!("Its last error: {}", sanitize(&*error_heading(error)));
         }
         if action != Action::Cancel || entry.can_cancel {
-            errln!("{}", effect(entry, action));
+            if action == Action::Cancel && is_only_copy(queue, entry) {
+                let [queue, id] = [queue.as_str(), id].map(text::shell_word);
+                errln!(
+                    "{ONLY_COPY_WARNING} To keep it, dead-letter it instead:\n  einmal queue dead-letter {queue} {id}"
+                );
+            } else {
+                errln!("{}", effect(entry, action, is_for_destination));
+            }
             if action == Action::Cancel
                 && let Some(steps) = store.operator.steps_before_cancel(entry.key.as_ref()).await?
             {
@@ -313,6 +334,9 @@ async fn change(
         }
         EntryChange::Requested => outln!("Asked the handler of {name} to stop."),
         EntryChange::Applied if action == Action::Cancel => outln!("Cancelled {name}."),
+        EntryChange::Applied if action == Action::DeadLetter && is_for_destination => {
+            outln!("{name} is now a dead letter.");
+        }
         EntryChange::Applied => {
             outln!(
                 "{name} {}.",
@@ -321,11 +345,17 @@ async fn change(
             explain_wait(store, queue).await?;
         }
     }
+    if action == Action::RunNow && is_for_destination {
+        explain_relay_pause();
+    }
     Ok(exit)
 }
 
-const fn effect(entry: &QueueEntry, action: Action) -> &'static str {
+const fn effect(entry: &QueueEntry, action: Action, is_for_destination: bool) -> &'static str {
+    const OUTGOING: &str = "It becomes a dead letter, which you can redrive. The messages behind it then leave before \
+         it. A delivery in flight may still arrive.";
     match (action, entry.state) {
+        (Action::DeadLetter, _) if is_for_destination => OUTGOING,
         (Action::DeadLetter, _) if entry.held_by.is_some() => {
             "It does not run, and becomes a dead letter when the earlier messages of its key have ended."
         }
@@ -337,8 +367,6 @@ const fn effect(entry: &QueueEntry, action: Action) -> &'static str {
         (Action::Cancel, _) if entry.key.is_some() => {
             "The job is removed, and no further attempt starts. This can't be undone."
         }
-        (Action::Cancel, _) => {
-            "It becomes a dead letter, which you can redrive. A delivery in flight may still arrive."
-        }
+        (Action::Cancel, _) => OUTGOING,
     }
 }

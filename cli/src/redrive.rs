@@ -5,6 +5,7 @@ mod follow;
 mod status;
 
 use anyhow::{Result, anyhow};
+use einmal::__private::parked_again;
 use einmal::adapt::UNREADABLE;
 use einmal::operator::{
     Group, KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
@@ -298,7 +299,12 @@ fn describe_preview(preview: &Preview) -> String {
     let Preview { run, run_as_new, answered, refused, foreign, needs_id, unreadable, resent, gone, .. } =
         *preview;
     let meanings = [
-        (run, "will run"),
+        (run - parked_again(preview), "will run"),
+        (
+            parked_again(preview),
+            "will be parked again, unless the handler now uses `run_or_recover`: a step that must not repeat was \
+             interrupted, so force only the IDs for which it had no effect",
+        ),
         (
             run_as_new,
             "will run as new: the store has no record of the ID, so unless you have assigned a new ID, the message may \

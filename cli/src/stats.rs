@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use console::{Term, truncate_str};
-use einmal::__private::{EndpointReport, endpoints_of, ignoring_pause};
+use einmal::__private::{EndpointReport, endpoints_of, ignoring_pause, stops_nothing};
 use einmal::Timestamp;
 use einmal::operator::{Overview, Pause, Projection, Queue, Redrive, Report, WorkerStatus};
 use serde::Serialize;
@@ -105,13 +105,19 @@ impl Stats {
         lines.push(format!("archived       {archived}"));
 
         let describe_pause = |pause: &Pause| {
-            format!("{} To continue, run `{}`.", pause::describe(pause), pause::resume_command(&pause.scope))
+            let resume = pause::resume_command(&pause.scope);
+            match &self.workers.status {
+                Some(status) if stops_nothing(status, &pause.scope) => {
+                    format!("{} To remove the pause, run `{resume}`.", pause::describe_unused(pause))
+                }
+                _ => format!("{} To continue, run `{resume}`.", pause::describe(pause)),
+            }
         };
         let pauses = self.pauses.iter().map(describe_pause).collect();
         let mut workers =
             worker_table(self.workers.reports.as_deref().unwrap_or_default(), &self.pauses).lines();
         workers.extend(self.workers.error.clone());
-        if workers.is_empty() {
+        if workers.is_empty() && self.workers.endpoints.is_empty() {
             workers.push("No worker is reporting.".to_owned());
         }
         let too_large = self.projection.iter().filter(|projection| !projection.fits());

@@ -59,6 +59,15 @@ impl Timestamp {
     }
 }
 
+/// Formats `at` for a log line or a health issue, to the second.
+#[must_use]
+pub fn format_utc(at: Timestamp) -> String {
+    /// The end of the year 9999, which is the last that RFC 3339 can express.
+    const LATEST: Duration = Duration::from_secs(253_402_300_799);
+    let since_1970 = at.since(Timestamp::MIN).min(LATEST);
+    humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + since_1970).to_string()
+}
+
 fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

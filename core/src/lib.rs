@@ -151,6 +151,7 @@ pub mod worker;
 pub mod __private {
     pub use crate::check::advisory::advisory;
     pub use crate::clock::duration::parse_duration;
+    pub use crate::clock::format_utc;
     pub use crate::flow::claim::stored_content::StoredJob;
     pub use crate::flow::reports::ended_tx::{ENDED_TX, NO_SESSION_STATE};
     pub use crate::handler::shared_tx::REFUSED_COMMIT;
@@ -169,10 +170,17 @@ pub mod __private {
     pub use crate::message::format::event::with_union_branches;
     pub use crate::message::identify::{has_envelope, with_id_choices};
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
-    pub use crate::operator::endpoints::{endpoints_of, ignoring_pause, monitor_routes, monitor_webhook};
+    pub use crate::operator::endpoints::{
+        endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,
+    };
+    pub use crate::operator::keys::is_cancelled;
+    pub use crate::operator::queues::content::reveal_entry;
+    pub use crate::operator::queues::locate::{WaitingMessages, entry_of, find_waiting};
     pub use crate::operator::queues::release::{count_held_keys, release_held};
     pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
+    pub use crate::operator::queues::{ONLY_COPY_WARNING, is_destination, is_only_copy};
+    pub use crate::operator::redrive::candidate::parked_again;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::settings::{clock_of, ignore_ordering_key, warn_if_offsets_are_needed};

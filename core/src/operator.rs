@@ -46,7 +46,7 @@ mod grouping;
 mod groups;
 pub(crate) mod history;
 pub(crate) mod index;
-mod keys;
+pub(crate) mod keys;
 mod listing;
 mod markers;
 pub(crate) mod originals;

@@ -1,6 +1,7 @@
 //! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
+use einmal::__private::parked_again;
 use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
 use maud::{Markup, html};
 
@@ -226,7 +227,12 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
     let runs_nothing =
         preview.run + preview.run_as_new + preview.foreign + preview.needs_id + preview.resent == 0;
     let all = [
-        ("run", preview.run, "will run again."),
+        ("run", preview.run - parked_again(preview), "will run again."),
+        (
+            "parked-again",
+            parked_again(preview),
+            "will be parked again, unless the handler now uses run_or_recover: a step that must not repeat was interrupted, so force only the IDs for which it had no effect.",
+        ),
         (
             "new",
             preview.run_as_new,

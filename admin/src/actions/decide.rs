@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use einmal::__private::{decide_with_rerun, parse_duration, supports_reruns, with_warnings};
+use einmal::__private::{decide_with_rerun, is_cancelled, parse_duration, supports_reruns, with_warnings};
 use einmal::DedupKey;
 use einmal::operator::{Decided, Decision, Key};
 use einmal::store::State;
@@ -89,7 +89,7 @@ async fn confirmation(
         effect: html! {
             p.notice.warn { (decision.effect()) }
             @if let Some(effect) = decision.effect_on_steps(state, &steps) { p.notice.warn { (long_text(effect)) } }
-            @if state == Some(State::Failed) { p { "This does not run the message. To run it now, go back and choose Redrive." } }
+            @if state == Some(State::Failed) && !record.is_some_and(is_cancelled) { p { "This does not run the message. To run it now, go back and choose Redrive." } }
             @match record {
                 Some(record) => (key_details(record)),
                 None => p {

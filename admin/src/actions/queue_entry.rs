@@ -2,8 +2,9 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use einmal::__private::{ONLY_COPY_WARNING, is_destination, is_only_copy};
 use einmal::operator::{EntryChange, QueueEntry, RetryAction, error_heading};
-use maud::html;
+use maud::{Markup, html};
 
 use super::{Confirmation, redirect_with_notice};
 use crate::components::facts;
@@ -12,20 +13,31 @@ use crate::pages::queue;
 use crate::problem::Problem;
 use crate::text::{long_text, short_text};
 
+const OUTGOING_EFFECT: &str = "The message becomes a dead letter, which you can redrive later. The messages behind it \
+     then leave before it. A delivery in flight may still arrive.";
+/// What running a destination's message now can't end, because a relay has it only in its own memory.
+pub(super) const RELAY_PAUSE: &str = "If the receiver has responded with Retry-After or 410, the relay's pause \
+     continues until the time that its health issue or its log names, or until it restarts.";
+
 pub(crate) async fn confirm_cancel(context: RequestContext) -> PageResult {
     let entry = find(&context).await?;
+    let (queue, _) = target(&context)?;
+    let is_only_copy = is_only_copy(queue, &entry);
     let (title, effect) = match entry.key {
+        Some(_) if is_only_copy => ("Cancel and destroy this message", ONLY_COPY_WARNING),
         Some(_) => (
             "Cancel this job",
             "The job is removed, and no further attempt starts. If it is already running, it is asked to stop, and may still finish.",
         ),
-        None => (
-            "Cancel this message",
-            "The message becomes a dead letter, which you can redrive later. A delivery in flight may still arrive.",
-        ),
+        None => ("Cancel this message", OUTGOING_EFFECT),
     };
     let steps = context.operator().steps_before_cancel(entry.key.as_ref()).await?.unwrap_or_default();
-    Ok(confirmation(&context, &entry, "cancel", title, format!("{effect} {steps}").trim_end()))
+    let dead_letter = context.query.only(&queue::PARAMS).with("entry", &entry.handle).link("dead-letter");
+    let effect = html! {
+        (paragraph(format!("{effect} {steps}").trim_end()))
+        @if is_only_copy { p { "To keep it, " a #dead-letter-instead href=(dead_letter) { "dead-letter it instead" } "." } }
+    };
+    Ok(confirmation(&context, &entry, "cancel", title, &effect))
 }
 
 pub(crate) async fn confirm_run_now(context: RequestContext) -> PageResult {
@@ -35,24 +47,38 @@ pub(crate) async fn confirm_run_now(context: RequestContext) -> PageResult {
         Some(_) => "Run this job now",
         None => "Send this message now",
     };
-    Ok(confirmation(&context, &entry, "run-now", title, "The rest of its delay is skipped."))
+    let effect = html! {
+        p { "The rest of its delay is skipped." }
+        @if is_for_destination(&context).await? { p { (RELAY_PAUSE) } }
+    };
+    Ok(confirmation(&context, &entry, "run-now", title, &effect))
 }
 
 pub(crate) async fn confirm_dead_letter(context: RequestContext) -> PageResult {
     let entry = find(&context).await?;
     let effect = match entry.held_by {
+        _ if is_for_destination(&context).await? => OUTGOING_EFFECT,
         Some(_) => {
             "It does not run, and becomes a dead letter when the earlier messages of its key have ended."
         }
         None => RetryAction::DeadLetter.effect(),
     };
-    Ok(confirmation(&context, &entry, "dead-letter", "Dead-letter this message", effect))
+    Ok(confirmation(&context, &entry, "dead-letter", "Dead-letter this message", &paragraph(effect)))
 }
 
 pub(crate) async fn dead_letter(context: RequestContext) -> PageResult {
     let actor = context.actor()?;
     let (queue, entry) = target(&context)?;
-    respond(&context, context.operator().dead_letter_entry(queue, entry, &actor).await?, "dead-letter")
+    let notice = if is_for_destination(&context).await? { "cancel-in-flight" } else { "dead-letter" };
+    respond(&context, context.operator().dead_letter_entry(queue, entry, &actor).await?, notice)
+}
+
+async fn is_for_destination(context: &RequestContext) -> Result<bool, Problem> {
+    Ok(is_destination(context.operator(), target(context)?.0).await?)
+}
+
+fn paragraph(text: &str) -> Markup {
+    html! { p { (long_text(text)) } }
 }
 
 pub(crate) async fn cancel(context: RequestContext) -> PageResult {
@@ -96,18 +122,18 @@ fn confirmation(
     entry: &QueueEntry,
     path: &str,
     title: &str,
-    effect: &str,
+    effect: &Markup,
 ) -> Response {
     let list = context.query.only(&queue::PARAMS);
     let facts = facts([
         ("Queue", list.get("queue").map(short_text)),
-        ("ID", Some(queue::id(entry))),
+        ("ID", Some(queue::id(list.get("queue").unwrap_or_default(), entry))),
         ("State", Some(queue::state(entry, context.operator().now()))),
         ("Last error", entry.last_error.as_ref().map(|error| short_text(&*error_heading(error)))),
     ]);
     let confirmation = Confirmation {
         title: title.to_owned(),
-        effect: html! { (facts) p { (long_text(effect)) } },
+        effect: html! { (facts) (effect) },
         fields: html! {},
         cancel: list.link("queue"),
         target: list.with("entry", &entry.handle).link(path),

@@ -1,8 +1,10 @@
 //! The actions on a group of retrying messages: retry them now, or dead-letter them now.
 
+use einmal::__private::is_destination;
 use einmal::operator::RetryAction;
 use maud::html;
 
+use super::queue_entry::RELAY_PAUSE;
 use super::{Confirmation, redirect_with_notice};
 use crate::components::{cell, facts};
 use crate::context::{PageResult, RequestContext};
@@ -22,9 +24,25 @@ fn target(context: &RequestContext) -> Result<(&str, &str), Problem> {
     both.ok_or_else(|| Problem::invalid("A queue and a group are required."))
 }
 
+/// Returns whether `queue` is a destination's, and refuses to dead-letter a whole group of such a queue.
+async fn check_destination(
+    context: &RequestContext,
+    queue: &str,
+    action: RetryAction,
+) -> Result<bool, Problem> {
+    let is_destination = is_destination(context.operator(), queue).await?;
+    if is_destination && action == RetryAction::DeadLetter {
+        return Err(Problem::invalid(
+            "A destination's messages are dead-lettered one at a time. Nothing was done.",
+        ));
+    }
+    Ok(is_destination)
+}
+
 pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> PageResult {
     context.actor()?;
     let (queue, id) = target(&context)?;
+    let is_destination = check_destination(&context, queue, action).await?;
     let retries = context.operator().retries(queue).await?;
     let group = retries.groups.iter().find(|group| group.id == id);
     let group =
@@ -43,7 +61,7 @@ pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> Pag
     let is_destructive = action == RetryAction::DeadLetter;
     let confirmation = Confirmation {
         title: format!("{} these messages now", if is_destructive { "Dead-letter" } else { "Retry" }),
-        effect: html! { (facts) p { (action.effect()) } },
+        effect: html! { (facts) p { (action.effect()) } @if is_destination { p { (RELAY_PAUSE) } } },
         fields: html! {},
         cancel: list.link("queue"),
         target: list.with("group", id).link(path(action)),
@@ -57,6 +75,7 @@ pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> Pag
 pub(crate) async fn execute(context: RequestContext, action: RetryAction) -> PageResult {
     let actor = context.actor()?;
     let (queue, group) = target(&context)?;
+    check_destination(&context, queue, action).await?;
     let result = context.operator().change_retries(queue, Some(group), action, &actor).await?;
     let params = Params::new("queue", queue)
         .with("n", result.changed.to_string())

@@ -1,53 +1,39 @@
 //! The page for a single dead letter, which can also reveal its payload and header values.
 
 pub(super) mod errors;
-mod payload;
 
-use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
-use axum::response::IntoResponse;
-use einmal::Delivery;
 use einmal::operator::{Actor, DeadLetterInfo, DeadLetterKind, Redrivability};
+use einmal::{Delivery, StepState};
 use maud::{Markup, html};
 
+use super::content;
 use crate::actions::dead_letters::DeadLetterAction;
-use crate::components::{cell, facts, hidden_fields, message_link, table, with_progress};
+use crate::components::{cell, facts, hidden_fields, message_link, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
-use crate::params::Params;
 use crate::problem::Problem;
-use crate::text::{count, long_text, number, reason_label, relative_time_and_date, short_text};
-
-const MAX_HEADERS: usize = 200;
+use crate::text::{count, number, reason_label, relative_time_and_date, short_text};
 
 /// Shows the dead letter without its payload and header values.
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     with_progress(context, |context| async move { page(&context, &find(&context).await?, false).await }).await
 }
 
-/// Shows the payload and header values. This is a POST because it writes to the audit log. If that write fails,
-/// nothing is shown.
-pub(crate) async fn reveal(context: RequestContext) -> PageResult {
-    context.require_payload_access()?;
-    let dead_letter = find(&context).await?;
-    audit(&context, &dead_letter, "look", "payload and headers").await?;
-    page(&context, &dead_letter, true).await
+/// Records the access, and shows the payload and header values.
+pub(super) async fn reveal(context: &RequestContext) -> PageResult {
+    let dead_letter = find(context).await?;
+    audit(context, &dead_letter, "look", "payload and headers").await?;
+    page(context, &dead_letter, true).await
 }
 
-/// Responds with the exact bytes of the payload, under the same conditions as [`reveal`].
-///
-/// The message determines neither the content type nor the file's extension, so that neither the browser nor the
-/// desktop interprets the payload.
-pub(crate) async fn download(context: RequestContext) -> PageResult {
-    context.require_payload_access()?;
-    let dead_letter = find(&context).await?;
-    let payload = dead_letter.delivery.as_ref().and_then(Delivery::payload).cloned();
-    let payload = payload.ok_or_else(|| Problem::missing("This dead letter has no payload."))?;
-    audit(&context, &dead_letter, "download", "payload").await?;
+/// Records the access, and returns the message with its ID.
+pub(super) async fn read_for_download(context: &RequestContext) -> Result<(String, Delivery), Problem> {
+    let dead_letter = find(context).await?;
+    let delivery = dead_letter.delivery.clone().filter(|delivery| delivery.payload().is_some());
+    let delivery = delivery.ok_or_else(|| Problem::missing("This dead letter has no payload."))?;
+    audit(context, &dead_letter, "download", "payload").await?;
     let id = dead_letter.key.as_ref().map_or(&*dead_letter.id, |key| key.id().as_str());
-    let name: String = id.chars().take(64).map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
-    let disposition = format!("attachment; filename=\"payload-{name}.bin\"");
-    Ok(([(CONTENT_TYPE, "application/octet-stream"), (CONTENT_DISPOSITION, &*disposition)], payload)
-        .into_response())
+    Ok((id.to_owned(), delivery))
 }
 
 async fn audit(
@@ -79,6 +65,18 @@ pub(super) async fn heading(
     let params = filter::for_dead_letter(dead_letter);
     let [next_step, discard] = DeadLetterAction::available_for(&params);
     let can_run = matches!(state, Redrivability::Ready | Redrivability::NeedsId | Redrivability::Archived);
+    let steps = match &dead_letter.key {
+        Some(key) if state == Redrivability::Ready && dead_letter.reason == "parked" => {
+            context.operator().steps(key).await?
+        }
+        _ => Vec::new(),
+    };
+    let explanation = match steps.iter().any(|step| step.state == Some(StepState::Started)) {
+        true => {
+            "A redrive parks this message again, unless you force it first, or its handler now checks the started step."
+        }
+        false => state.explanation(),
+    };
     Ok(html! {
         .heading {
             h1 { (title) }
@@ -89,7 +87,7 @@ pub(super) async fn heading(
                 }
             }
         }
-        p.quiet { (state.explanation()) }
+        p.quiet { (explanation) }
     })
 }
 
@@ -132,42 +130,13 @@ async fn page(context: &RequestContext, dead_letter: &DeadLetterInfo, is_reveale
             h2 { "Headers and payload" }
             @match &dead_letter.delivery {
                 None => p.empty { "The dead letter cannot be read." },
-                Some(delivery) if is_revealed => (full_content(delivery, context.form.get("view"), &params)),
+                Some(delivery) if is_revealed => (content::full(delivery, context.form.get("view"), &params)),
                 Some(delivery) => {
-                    (redacted_content(delivery))
-                    @if context.access.payloads {
-                        form.row method="post" action={ (params.link("look")) "#content" } {
-                            button #look { "Show values and payload" }
-                            span.quiet { "Viewing them is recorded in the audit log." }
-                        }
-                    } @else { p.quiet { "You do not have permission to view the payload or header values." } }
+                    (content::redacted(delivery))
+                    (content::reveal_button(context, &params))
                 }
             }
         }
     };
     Ok(context.page(title, "letters", &body))
-}
-
-fn redacted_content(delivery: &Delivery) -> Markup {
-    let headers = delivery.headers();
-    let names = html! { ul.chips { @for (name, _) in headers.iter().take(MAX_HEADERS) { li { (short_text(&**name)) } } } };
-    let size =
-        delivery.payload().map_or_else(|| "none".to_owned(), |bytes| count(bytes.len() as u64, "byte"));
-    facts([("Headers", (!headers.is_empty()).then_some(names)), ("Payload", Some(cell(size)))])
-}
-
-fn full_content(delivery: &Delivery, view: Option<&str>, params: &Params) -> Markup {
-    let headers = delivery.headers();
-    let rows = headers.iter().take(MAX_HEADERS).map(|(name, value)| {
-        [short_text(&**name), value.as_ref().map_or_else(|| html! { span.quiet { "no value" } }, long_text)]
-    });
-    html! {
-        (table(["Header", "Value"], rows, "The message has no headers."))
-        @if headers.len() > MAX_HEADERS { p.quiet { "Showing only the first of " (count(headers.len() as u64, "header")) "." } }
-        @if let Some(key) = delivery.key() { h3 { "Record key" } p.id { (long_text(key)) } }
-        @match delivery.payload() {
-            Some(bytes) => (payload::viewer(bytes, view, params)),
-            None => p.empty { "The message has no payload." },
-        }
-    }
 }

@@ -107,7 +107,9 @@ pub(crate) const fn explain_state(state: State) -> &'static str {
         }
         State::Released => "The message is waiting for its next attempt.",
         State::Owed => "The message failed permanently, and its dead letter is not written yet.",
-        State::Failed => "The message is a dead letter, and is not retried automatically.",
+        State::Failed => {
+            "The message has failed permanently or was cancelled, and is not retried automatically."
+        }
         State::Completed => "The message was processed, and its duplicates are skipped.",
     }
 }

@@ -1,11 +1,12 @@
 //! The page for a single message: its state, its steps, its error, its dead letters and its audit entries.
 
-use einmal::operator::{Key, StepInfo, error_heading};
+use einmal::__private::{entry_of, find_waiting, is_cancelled};
+use einmal::operator::{Key, StepInfo, StoredMessage, error_heading};
 use einmal::store::State;
 use einmal::{StepState, Timestamp};
 use maud::{Markup, html};
 
-use super::{audit, dead_letter, dead_letters, keys, queue};
+use super::{audit, content, dead_letter, dead_letters, keys, queue};
 use crate::actions::decide;
 use crate::components::{cell, facts, table, with_progress};
 use crate::context::{PageResult, RequestContext};
@@ -34,9 +35,16 @@ async fn render(context: RequestContext) -> PageResult {
         Some(current) => dead_letter::heading(&context, &title, current).await?,
         None => html! { h1 { (title) } },
     };
+    let entry = history.stored.as_ref().and_then(entry_of);
+    let is_outgoing = history.key.is_none()
+        && (entry.is_some_and(|entry| entry.key.is_none())
+            || current.is_some_and(|current| current.key.is_none()));
+    let is_unknown = history.key.is_none() && history.stored.is_none() && current.is_none();
+    let has_unread_queues = is_unknown
+        && !find_waiting(operator, Some(key.scope()), key.id(), false).await?.unread_queues.is_empty();
     let body = html! {
         (heading)
-        @if current.is_none() && history.key.as_ref().is_some_and(|key| key.state == State::Failed) {
+        @if current.is_none() && history.key.as_ref().is_some_and(|key| key.state == State::Failed && !is_cancelled(key)) {
             p.notice.warn {
                 "This message failed, but its dead letter is not in the store. If the broker's dead-letter queue has it, "
                 "import it with einmal collect. You can then redrive it here."
@@ -46,25 +54,21 @@ async fn render(context: RequestContext) -> PageResult {
             h2 { "Current state" }
             @match &history.key {
                 Some(key) => (key_details(key)),
+                None if is_outgoing => p { "This is an outbox message for " (short_text(key.scope().as_str())) "." },
+                None if entry.is_some() => p { "This job was sent through the outbox, and has not run yet." },
                 None => p.empty {
                     "There is no record of this message in the scope " (short_text(key.scope().as_str())) ". "
                     @if current.is_some() { "It was forgotten, or its retention has expired." }
+                    @else if has_unread_queues {
+                        "It may wait in a queue that is too long to search here. "
+                        code { "einmal get --all-scopes" } " reads all of it."
+                    }
                     @else { "It never arrived, was forgotten, or its retention has expired." }
                 },
             }
         }
         (steps_card(&history.steps, history.key.as_ref().map_or(now, |key| key.now), current.is_some()))
-        @if let Some(stored) = &history.stored {
-            @let (list, entry) = (Params::new("queue", &stored.queue), stored.entry.as_ref());
-            section.card #stored {
-                h2 { "Waiting in the store" }
-                (facts([
-                    ("Queue", Some(html! { a href=(list.link("queue")) { (short_text(&stored.queue)) } })),
-                    ("Last error", entry.and_then(|entry| entry.last_error.as_ref()).map(|error| long_text(&*error_heading(error)))),
-                ]))
-                @if let (Some(entry), true) = (entry, context.can_operate()) { p.buttons { (queue::buttons(&list, entry)) } }
-            }
-        }
+        @if let Some(stored) = &history.stored { (stored_card(&context, stored)) }
         @if let Some(current) = current {
             (dead_letter::errors::card(current))
             section.card {
@@ -80,9 +84,31 @@ async fn render(context: RequestContext) -> PageResult {
             (audit::list(history.audit.get(..MAX_AUDIT_ENTRIES).unwrap_or(&history.audit), now))
             @if history.audit.len() > MAX_AUDIT_ENTRIES { p.buttons { a.button href=(params.link("audit")) { "View all" } } }
         }
-        @if context.can_operate() { (decide::card(&key, history.key.as_ref())) }
+        @if context.can_operate() && !is_outgoing { (decide::card(&key, history.key.as_ref())) }
     };
     Ok(context.page("Message", "keys", &body))
+}
+
+fn stored_card(context: &RequestContext, stored: &StoredMessage) -> Markup {
+    let list = Params::new("queue", &stored.queue);
+    let entry = entry_of(stored);
+    html! {
+        section.card #stored {
+            h2 { "Waiting in the store" }
+            (facts([
+                ("Queue", Some(html! { a href=(list.link("queue")) { (short_text(&stored.queue)) } })),
+                ("State", entry.map(|entry| queue::state(entry, context.operator().now()))),
+                ("Last error", entry.and_then(|entry| entry.last_error.as_ref()).map(|error| long_text(&*error_heading(error)))),
+            ]))
+            @match entry {
+                Some(entry) => {
+                    @if context.can_operate() { p.buttons { (queue::buttons(&list, entry)) } }
+                    (content::reveal_button(context, &list.clone().with("entry", &entry.handle)))
+                }
+                None => p.quiet { "The queue is too long to search here. " code { "einmal get --all-scopes" } " reads all of it." },
+            }
+        }
+    }
 }
 
 /// Renders nothing for a message without steps.
@@ -108,13 +134,14 @@ fn steps_card(steps: &[StepInfo], now: Timestamp, has_dead_letter: bool) -> Mark
 pub(crate) fn key_details(key: &Key) -> Markup {
     let time = |at: Option<_>| at.map(|at| relative_time_and_date(at, key.now));
     let if_any = |times: u32| (times > 0).then(|| cell(number(times)));
+    let explanation = match is_cancelled(key) {
+        true => "The message was cancelled. The store has no copy of it, and skips its duplicates.",
+        false => keys::explain_state(key.state),
+    };
     facts([
         ("ID", Some(html! { span.id { (short_text(key.key.id().as_str())) } })),
         ("Scope", Some(short_text(key.key.scope().as_str()))),
-        (
-            "State",
-            Some(html! { (keys::state(key.state)) " " span.quiet { (keys::explain_state(key.state)) } }),
-        ),
+        ("State", Some(html! { (keys::state(key.state)) " " span.quiet { (explanation) } })),
         ("Reason", key.reason.map(reason_label).map(cell)),
         ("Error", key.detail.as_ref().map(|error| long_text(&*error_heading(error)))),
         ("Worker", key.owner.as_ref().map(short_text)),

@@ -44,6 +44,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     );
     let overview = overview?;
     let pauses = pauses?;
+    let paused = super::queues::paused(operator, &overview.queues, &pauses).await?;
     let status = status.ok();
     let groups = groups.ok();
     let projection = projection.ok().and_then(Result::ok).flatten();
@@ -63,7 +64,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                         p { strong { "Capacity:" } " " (projection.finding().to_string()) "." }
                     }
                 }
-                (alerts::queues(&overview.queues, &pauses))
+                (alerts::queues(&overview.queues, &paused))
                 (alerts::last_redrive(&redrives, operator.now()))
             }
             (figures(&overview, reports))

@@ -2,6 +2,7 @@
 
 mod retries;
 
+use einmal::__private::is_destination;
 use einmal::Timestamp;
 use einmal::operator::{EntryState, QueueEntry, error_heading};
 use maud::{Markup, html};
@@ -35,13 +36,14 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     context.operator().watch_deliveries(queue).await?;
     let group = query.get("group");
     let retries = context.operator().retries(queue).await?;
+    let is_destination = !retries.groups.is_empty() && is_destination(context.operator(), queue).await?;
     let page = match group {
         Some(group) => context.operator().group_entries(queue, group, query.get("after"), PAGE_SIZE).await?,
         None => context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?,
     };
     let rows = page.entries.iter().map(|entry| {
         [
-            id(entry),
+            id(queue, entry),
             state(entry, now),
             cell(number(entry.failed_attempts)),
             entry.last_error.as_ref().map(|error| short_text(&*error_heading(error))).unwrap_or_default(),
@@ -55,7 +57,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let page_link = |after: &str| query.only(&PARAMS).with("after", after).link("queue");
     let body = html! {
         h1 { span.quiet { "Queue " } (short_text(queue)) }
-        (retries::card(&context, &retries))
+        (retries::card(&context, &retries, is_destination))
         nav.pills aria-label="States" {
             @for (state, name) in STATES {
                 a href=(Params::new("queue", queue).with("state", state.map_or("", EntryState::as_str)).link("queue"))
@@ -78,8 +80,10 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     Ok(context.page("Queue", "queues", &body))
 }
 
-pub(crate) fn id(entry: &QueueEntry) -> Markup {
-    entry.key.as_ref().map_or_else(|| html! { span.id { (short_text(&entry.id)) } }, message_link)
+/// Links the entry's ID to its page. The scope of an outbox message is its queue.
+pub(crate) fn id(queue: &str, entry: &QueueEntry) -> Markup {
+    let link = || Params::new("scope", queue).with("id", &entry.id).link("message");
+    entry.key.as_ref().map_or_else(|| html! { a.id href=(link()) { (short_text(&entry.id)) } }, message_link)
 }
 
 pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
@@ -101,7 +105,8 @@ pub(crate) fn buttons(query: &Params, entry: &QueueEntry) -> Markup {
     let params = query.only(&PARAMS).with("entry", &entry.handle);
     html! {
         @if entry.can_run_now { a.button href=(params.link("run-now")) { "Run now…" } " " }
-        @if entry.can_dead_letter { a.button href=(params.link("dead-letter")) { "Dead-letter…" } " " }
+        // For an outbox message, both actions are the same.
+        @if entry.can_dead_letter && entry.key.is_some() { a.button href=(params.link("dead-letter")) { "Dead-letter…" } " " }
         @if entry.can_cancel { a.button href=(params.link("cancel")) { "Cancel…" } }
     }
 }

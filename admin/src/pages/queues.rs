@@ -1,34 +1,49 @@
 //! The page that lists the queues in the store: jobs, outbox destinations, and the waiting messages of consumers.
 
-use einmal::operator::{Pause, Queue};
+use einmal::__private::is_destination;
+use einmal::operator::{Operator, Pause, Queue};
 use maud::html;
 
 use crate::components::{badge, cell, table};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
+use crate::problem::Problem;
 use crate::text::{format_seconds, number, short_text};
 
 pub(crate) fn dead_letter_count(queue: &Queue) -> u64 {
     queue.dead_letters.values().sum()
 }
 
-fn is_paused(queue: &Queue, pauses: &[Pause]) -> bool {
-    pauses.iter().any(|pause| pause.holds_queue(&queue.name))
+/// Returns the names of the queues that a pause stops. A relay ignores a pause.
+pub(crate) async fn paused<'a>(
+    operator: &Operator,
+    queues: &'a [Queue],
+    pauses: &[Pause],
+) -> Result<Vec<&'a str>, Problem> {
+    let mut paused = Vec::new();
+    for queue in queues.iter().filter(|queue| pauses.iter().any(|pause| pause.holds_queue(&queue.name))) {
+        // An empty destination is recognized by its name, because the queue of every worker has a prefix.
+        if queue.name.contains(':') && !is_destination(operator, &queue.name).await? {
+            paused.push(queue.name.as_str());
+        }
+    }
+    Ok(paused)
 }
 
-/// Returns whether nobody reads a queue that has due messages and is not paused.
-pub(crate) fn is_unattended(queue: &Queue, pauses: &[Pause]) -> bool {
-    !queue.is_held && queue.oldest_seconds.is_some() && !is_paused(queue, pauses)
+/// Returns whether nobody reads a queue that has due messages and is not `paused`.
+pub(crate) fn is_unattended(queue: &Queue, paused: &[&str]) -> bool {
+    !queue.is_held && queue.oldest_seconds.is_some() && !paused.contains(&&*queue.name)
 }
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let (overview, pauses) = tokio::try_join!(context.operator().overview(), context.operator().pauses())?;
+    let paused = paused(context.operator(), &overview.queues, &pauses).await?;
     let rows = overview.queues.iter().map(|queue| {
         [
             html! { a href=(Params::new("queue", &queue.name).link("queue")) { (short_text(&queue.name)) } },
             html! {
-                @if is_paused(queue, &pauses) { (badge("warn", "paused")) }
-                @else if is_unattended(queue, &pauses) { (badge("warn", "no worker or relay")) }
+                @if paused.contains(&&*queue.name) { (badge("warn", "paused")) }
+                @else if is_unattended(queue, &paused) { (badge("warn", "no worker or relay")) }
                 @else if queue.is_held { (badge("good", "active")) }
                 @else { (badge("", "idle")) }
             },

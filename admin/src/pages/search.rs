@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 
 use axum::response::{IntoResponse, Redirect};
+use einmal::__private::{WaitingMessages, find_waiting};
 use einmal::DedupKey;
 use einmal::operator::Filter;
 use einmal::store::RecordQuery;
 use maud::html;
 
 use super::{dead_letters, keys};
-use crate::components::{field, with_progress};
+use crate::components::{field, message_link, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
 use crate::problem::Problem;
+use crate::text::short_text;
 
 /// One more than is listed, which shows whether there are more.
 const MAX_DEAD_LETTERS: usize = dead_letters::EXCERPT_SIZE + 1;
@@ -41,13 +43,25 @@ async fn render(context: RequestContext) -> PageResult {
     if keys.is_empty() && next_page_link.is_some() && context.query.get("after").is_none() {
         keys = context.operator().keys_in_known_scopes(&id).await?;
     }
+    let is_first_page = context.query.get("after").is_none();
+    let WaitingMessages { found: mut waiting, unread_queues } = match is_first_page {
+        true => find_waiting(context.operator(), None, &id, false).await?,
+        false => WaitingMessages::default(),
+    };
+    waiting.retain(|(key, _)| keys.iter().all(|listed| listed.key != *key));
 
     let dead_letter_keys = found.iter().map(|dead_letter| dead_letter.key.as_ref());
-    let all: BTreeSet<_> = keys.iter().map(|key| Some(&key.key)).chain(dead_letter_keys).collect();
+    let waiting_keys = waiting.iter().map(|(key, _)| Some(key));
+    let all: BTreeSet<_> =
+        keys.iter().map(|key| Some(&key.key)).chain(dead_letter_keys).chain(waiting_keys).collect();
     if let (Some(Some(key)), 1, None) = (all.first(), all.len(), &next_page_link) {
         return redirect_to(key);
     }
     let if_empty = match next_page_link {
+        _ if !waiting.is_empty() => "No record has this ID yet.",
+        None if found.is_empty() && !unread_queues.is_empty() => {
+            "No match so far. Some queues are too long to search here, and `einmal get --all-scopes` reads all of them."
+        }
         Some(_) if !found.is_empty() => "Other scopes may have this ID too.",
         None if !found.is_empty() => "Only dead letters have this ID.",
         Some(_) => "No match so far. Keep searching in rarely used scopes, or enter a scope.",
@@ -62,6 +76,12 @@ async fn render(context: RequestContext) -> PageResult {
             section.card {
                 h2 { "Dead letters" }
                 (dead_letters::excerpt(&found, &context.query.only(&["id"]), context.operator().now()))
+            }
+        }
+        @if !waiting.is_empty() {
+            section.card #waiting {
+                h2 { "Waiting in the store" }
+                @for (key, stored) in &waiting { p { (message_link(key)) " waits in the queue " (short_text(&stored.queue)) "." } }
             }
         }
         section.card {

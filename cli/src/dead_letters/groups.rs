@@ -58,6 +58,11 @@ pub(super) fn print(groups: &[Group], max_groups: usize, is_archive: bool) -> Re
             "\nList a group's messages:       einmal dead-letters --list --group GROUP\n\
              Run them again after the fix:  einmal redrive --group GROUP"
         );
+        if groups.iter().any(|group| group.reason == "parked") {
+            errln!(
+                "A message that was parked at a step that must not repeat is parked again, unless you force its ID first."
+            );
+        }
     }
     Ok(())
 }

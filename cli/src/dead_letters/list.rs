@@ -3,20 +3,18 @@
 use std::io::{self, IsTerminal};
 
 use anyhow::Result;
-use einmal::Delivery;
 use einmal::operator::{DeadLetterInfo, Filter, Task, error_chain, error_heading};
 use serde::Serialize;
 
 use super::DeadLettersArgs;
 use crate::args::GlobalArgs;
+use crate::message::{self, MessageJson, field};
 use crate::output::{JsonArray, errln, is_stdout_closed, outln};
 use crate::progress;
 use crate::store::Store;
 use crate::table::Table;
-use crate::text::{self, local_time, sanitize, sanitize_with_limit};
+use crate::text::{self, local_time, sanitize};
 
-/// The number of bytes that text output shows of a payload or a cause. JSON output has all of them.
-const MAX_BYTES_SHOWN: usize = 4_096;
 /// A table needs all of its rows to align them, so a longer list is printed as several tables.
 const MAX_TABLE_ROWS: usize = 1_000;
 
@@ -124,14 +122,6 @@ pub(crate) fn print_details(dead_letter: &DeadLetterInfo) -> Result<()> {
     field("before redrive", &*error_heading(dead_letter.failed_before.as_deref().unwrap_or_default()))
 }
 
-/// Prints a labelled value unless it is empty.
-fn field(name: &str, value: impl AsRef<[u8]>) -> Result<()> {
-    if !value.as_ref().is_empty() {
-        outln!("  {name:<17}{}", sanitize_with_limit(value.as_ref(), MAX_BYTES_SHOWN));
-    }
-    Ok(())
-}
-
 fn print_with_payload(dead_letter: &DeadLetterInfo) -> Result<()> {
     print_details(dead_letter)?;
     field("scope", &dead_letter.scope)?;
@@ -140,16 +130,7 @@ fn print_with_payload(dead_letter: &DeadLetterInfo) -> Result<()> {
         outln!("  Its message can't be read.\n");
         return Ok(());
     };
-    field("key", delivery.key().map(sanitize).unwrap_or_default())?;
-    for (name, value) in delivery.headers() {
-        let value = value.as_ref().map(|value| format!("={}", sanitize(value))).unwrap_or_default();
-        field("header", sanitize(&**name) + &value)?;
-    }
-    match delivery.payload() {
-        None => field("payload", "(none)")?,
-        Some(payload) if payload.is_empty() => field("payload", "(empty)")?,
-        Some(payload) => field("payload", payload)?,
-    }
+    message::print(delivery)?;
     outln!("");
     Ok(())
 }
@@ -159,35 +140,12 @@ fn print_with_payload(dead_letter: &DeadLetterInfo) -> Result<()> {
 struct DeadLetterWithMessage<'a> {
     #[serde(flatten)]
     dead_letter: &'a DeadLetterInfo,
-    message_key: Option<Content<'a>>,
-    headers: Vec<(&'a str, Option<Content<'a>>)>,
-    payload: Option<Content<'a>>,
-}
-
-/// Bytes, serialized as `{"text": …}` if they are valid UTF-8, and as `{"hex": …}` otherwise.
-#[derive(Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Content<'a> {
-    Text(&'a str),
-    Hex(String),
-}
-
-impl<'a> Content<'a> {
-    fn new(bytes: &'a impl AsRef<[u8]>) -> Self {
-        let hex = |_| Self::Hex(bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
-        str::from_utf8(bytes.as_ref()).map_or_else(hex, Self::Text)
-    }
+    #[serde(flatten)]
+    message: MessageJson<'a>,
 }
 
 impl<'a> DeadLetterWithMessage<'a> {
     fn new(dead_letter: &'a DeadLetterInfo) -> Self {
-        let delivery = dead_letter.delivery.as_ref();
-        let headers = delivery.into_iter().flat_map(Delivery::headers);
-        Self {
-            dead_letter,
-            message_key: delivery.and_then(Delivery::key).map(Content::new),
-            headers: headers.map(|(name, value)| (&**name, value.as_ref().map(Content::new))).collect(),
-            payload: delivery.and_then(Delivery::payload).map(Content::new),
-        }
+        Self { dead_letter, message: MessageJson::new(dead_letter.delivery.as_ref()) }
     }
 }

@@ -1,12 +1,12 @@
 //! `einmal queue retries`, and the actions on a whole group of retrying messages.
 
-use anyhow::Result;
-use einmal::__private::{dead_letter_stranded, stranded_remedy};
+use anyhow::{Result, bail};
+use einmal::__private::{dead_letter_stranded, is_destination, stranded_remedy};
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryAction, RetryGroup};
 use serde_json::json;
 
-use super::{RetryArgs, explain_no_match, explain_wait, resolve};
+use super::{RetryArgs, explain_no_match, explain_relay_pause, explain_wait, resolve};
 use crate::args::GlobalArgs;
 use crate::exit::Exit;
 use crate::output::{errln, json, outln};
@@ -52,8 +52,12 @@ pub(super) async fn list(global: &GlobalArgs, store: &Store, queue: Option<&str>
         (Some(first), _) => {
             let queue = text::shell_word(&first.counts.queue);
             errln!("List a group:        einmal queue list {queue} --group GROUP");
-            errln!("Retry it now:        einmal queue retry-now {queue} --group GROUP");
-            errln!("Dead-letter it now:  einmal queue dead-letter {queue} --group GROUP");
+            errln!("Retry it now:        einmal queue run-now {queue} --group GROUP");
+            if is_destination(&store.operator, &first.counts.queue).await? {
+                errln!("Dead-letter one:     einmal queue dead-letter {queue} ID");
+            } else {
+                errln!("Dead-letter it now:  einmal queue dead-letter {queue} --group GROUP");
+            }
         }
         _ if !all.is_empty() => {}
         (None, Some(queue)) => explain_no_match(store, queue).await?,
@@ -89,11 +93,13 @@ pub(super) async fn change(
 ) -> Result<Exit> {
     let queue = resolve(store, &args.queue).await?;
     let id = args.group.as_deref();
+    let is_destination = is_destination(&store.operator, &queue).await?;
+    let is_refused = is_destination && action == RetryAction::DeadLetter;
     let Retries { counts, mut groups, .. } = store.operator.retries(&queue).await?;
     groups.retain(|group| id.map_or(group.error.is_some(), |id| group.id.eq_ignore_ascii_case(id)));
     let mut changed = 0;
     let mut skipped = 0;
-    if !groups.is_empty() || counts.is_estimate {
+    if !is_refused && (!groups.is_empty() || counts.is_estimate) {
         let verb = if action == RetryAction::RetryNow { "retry" } else { "dead-letter" };
         let estimated = if counts.is_estimate { " (estimated from a sample)" } else { "" };
         errln!(
@@ -120,7 +126,9 @@ pub(super) async fn change(
         );
         explain_wait(store, &queue).await?;
     }
-    if skipped > 0 {
+    if is_refused {
+        errln!("Nothing was changed: {}.", one_at_a_time(&queue));
+    } else if skipped > 0 {
         errln!(
             "Skipped, because they were running or had ended: {skipped}. Repeat the command if they fail again. \
              If a dead letter holds its key, redrive or archive it instead."
@@ -129,7 +137,17 @@ pub(super) async fn change(
         explain_no_match(store, &queue).await?;
         errln!("List the groups:  einmal queue retries");
     }
+    if is_destination && !is_refused {
+        explain_relay_pause();
+    }
     Ok(if changed > 0 { Exit::Success } else { Exit::NotDone })
+}
+
+fn one_at_a_time(queue: &str) -> String {
+    let queue = text::shell_word(queue);
+    format!(
+        "a destination's messages are dead-lettered one at a time, with `einmal queue dead-letter {queue} ID`"
+    )
 }
 
 pub(super) async fn dead_letter_without_worker(
@@ -138,6 +156,9 @@ pub(super) async fn dead_letter_without_worker(
     args: &RetryArgs,
 ) -> Result<Exit> {
     let queue = resolve(store, &args.queue).await?;
+    if is_destination(&store.operator, &queue).await? {
+        bail!("nothing was changed: {}", one_at_a_time(&queue));
+    }
     let counts = store.operator.retries(&queue).await?.counts;
     errln!("Store: {}\nAbout to dead-letter all messages of \"{}\": {counts}.", store.name, sanitize(&queue));
     errln!("They become dead letters in the store. Only a worker of the same scope can redrive them.");

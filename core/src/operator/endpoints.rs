@@ -67,6 +67,14 @@ pub fn ignoring_pause<'a>(
     })
 }
 
+/// Returns whether nothing that is known to run has `scope`, as when it names an outbox destination.
+#[must_use]
+pub fn stops_nothing(status: &WorkerStatus, scope: &Scope) -> bool {
+    let has_worker = status.reports.iter().any(|report| report.scope == *scope);
+    let has_endpoint = status.endpoints.iter().any(|endpoint| endpoint.scope == *scope);
+    status.is_live && !has_worker && !has_endpoint && ignoring_pause(status, scope).next().is_none()
+}
+
 impl Operator {
     /// Returns the current reports, sorted by scope, without requesting any.
     pub(super) async fn endpoint_reports(&self) -> Result<Vec<EndpointReport>> {

@@ -44,6 +44,7 @@ impl Operator {
             *count = sum * total / SAMPLE_SIZE - scaled_sum;
             scaled_sum += *count;
         }
+        preview.parked_again = (preview.parked_again * total / SAMPLE_SIZE).min(preview.run);
         Ok(Estimate { preview, checked: sample.len(), is_exact: false })
     }
 }

@@ -39,6 +39,11 @@ pub(super) const REFUSED_PENDING: Decided =
     Decided::Refused("it has failed permanently, and its dead letter is not published yet");
 const REFUSED_COMPLETED: Decided = Decided::Refused("it is completed; use force to run it again");
 const REFUSED_FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to run it again");
+const REFUSED_CANCELLED: Decided = Decided::Refused("it was cancelled, and has no dead letter");
+const REFUSED_OUTGOING: Decided =
+    Decided::Refused("it is an outbox message; use `einmal queue run-now` or `einmal queue dead-letter`");
+const REFUSED_NOT_RUN: Decided =
+    Decided::Refused("it has not run yet, so it has no backoff; `einmal queue run-now` skips a job's delay");
 
 /// The state of a key. All times are by the store's clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -120,6 +125,13 @@ impl Key {
             expires_at: (!record.is_accepted()).then_some(record.expires_at),
         }
     }
+}
+
+/// Returns whether `key` has failed because its job was cancelled, which leaves no dead letter.
+#[must_use]
+pub fn is_cancelled(key: &Key) -> bool {
+    let cancelled = FailReason::cancelled();
+    key.reason == Some(cancelled.code()) && key.detail.as_deref() == cancelled.detail()
 }
 
 /// One page of keys.
@@ -270,7 +282,9 @@ impl Operator {
         Ok(found)
     }
 
-    /// Returns everything that the store knows about `key`.
+    /// Returns everything that the store knows about `key`. For an outbox message, the scope is its destination.
+    ///
+    /// To find a waiting message that has not failed, it reads at most 10,000 entries or 64 MiB of the queues.
     ///
     /// # Errors
     /// When the store fails.
@@ -278,8 +292,7 @@ impl Operator {
         let letters = self.dead_letters_of(key).await?;
         let record = self.call(self.store.get(key)).await?;
         let now = self.call(self.store.store_time()).await?;
-        let is_stored = record.as_ref().is_some_and(Record::is_accepted);
-        let stored = if is_stored { Box::pin(self.stored_message(key)).await? } else { None };
+        let stored = Box::pin(self.stored_message(key, record.as_ref())).await?;
         let mut state = record.as_ref().map(|record| Key::from_record(key.clone(), record, now));
         if let (Some(state @ Key { not_before: Some(_), .. }), Some(stored)) = (&mut state, &stored) {
             // The queue decides when a stored message runs.
@@ -342,19 +355,17 @@ impl Operator {
         steps_up_to: Option<Fence>,
     ) -> Result<Decided> {
         let Some(record) = self.call(self.store.get(key)).await? else {
+            if matches!(decision, Decision::Fail | Decision::Release) {
+                return Box::pin(self.decide_without_record(key, decision, actor)).await;
+            }
             let had_errors = decision == Decision::Forget && self.forget_errors(key).await?;
-            if matches!(decision, Decision::Forget | Decision::Force(_)) {
-                let only_requested = !had_errors && steps_up_to.is_none();
-                match self
-                    .append_audit(actor, decision.name(), "it had no record".to_owned(), Some(key))
-                    .await
-                {
-                    // Such a store has refused the request for a rerun too, so nothing has changed.
-                    Err(error)
-                        if only_requested
-                            && matches!(error.kind(), StoreErrorKind::Full | StoreErrorKind::Misuse) => {}
-                    appended => appended?,
-                }
+            let only_requested = !had_errors && steps_up_to.is_none();
+            match self.append_audit(actor, decision.name(), "it had no record".to_owned(), Some(key)).await {
+                // Such a store has refused the request for a rerun too, so nothing has changed.
+                Err(error)
+                    if only_requested
+                        && matches!(error.kind(), StoreErrorKind::Full | StoreErrorKind::Misuse) => {}
+                appended => appended?,
             }
             let is_changed = self.reset_steps(key, steps_up_to, decision).await?;
             return Ok(if is_changed { Decided::Done } else { Decided::Absent });
@@ -383,9 +394,9 @@ impl Operator {
             Decision::Fail if record.is_forced() && self.has_own_dead_letter(key).await? => REFUSED_FAILED,
             Decision::Fail => {
                 let reason = FailReason::by_operator(&actor.who, &actor.why);
-                self.claim_and_release(key, &record, Some(reason)).await?
+                self.claim_and_release(key, Some(&record), Some(reason)).await?
             }
-            Decision::Release => self.claim_and_release(key, &record, None).await?,
+            Decision::Release => self.claim_and_release(key, Some(&record), None).await?,
         };
         if let Decided::Refused(why) = decided {
             self.record(actor, decision.name(), format!("refused: {why}"), Some(key)).await?;
@@ -395,9 +406,28 @@ impl Operator {
         if decision == Decision::Forget {
             self.forget_errors(key).await?;
         } else if record.is_accepted() {
-            self.wake_message(key).await?;
+            Box::pin(self.wake_message(key, Some(&record))).await?;
         }
         Ok(decided)
+    }
+
+    /// Applies `Fail` or `Release` to a key without a record, which can still wait in a queue.
+    async fn decide_without_record(
+        &self,
+        key: &DedupKey,
+        decision: Decision,
+        actor: &Actor,
+    ) -> Result<Decided> {
+        match self.is_sent_job(key).await? {
+            None => Ok(Decided::Absent),
+            Some(false) => Ok(REFUSED_OUTGOING),
+            Some(true) if decision == Decision::Release => Ok(REFUSED_NOT_RUN),
+            Some(true) => {
+                self.record(actor, decision.name(), "it had not run yet".to_owned(), Some(key)).await?;
+                let reason = FailReason::by_operator(&actor.who, &actor.why);
+                Ok(self.claim_and_release(key, None, Some(reason)).await?)
+            }
+        }
     }
 
     /// Claims `key`, marks it as failed if `fail` gives a reason, and releases it. The claim ensures that this can't
@@ -405,7 +435,7 @@ impl Operator {
     pub(super) async fn claim_and_release(
         &self,
         key: &DedupKey,
-        record: &Record,
+        record: Option<&Record>,
         fail: Option<FailReason>,
     ) -> Result<Decided, StoreError> {
         let claim = match self.claim_for_change(key, record).await? {
@@ -422,18 +452,20 @@ impl Operator {
         Ok(if is_runnable { Decided::Done } else { REFUSED_PENDING })
     }
 
-    /// Claims `key` without counting an attempt, so that no handler runs during a change.
+    /// Claims `key` without counting an attempt, so that no handler runs during a change. Only a waiting job
+    /// has no `record`.
     pub(super) async fn claim_for_change(
         &self,
         key: &DedupKey,
-        record: &Record,
+        record: Option<&Record>,
     ) -> Result<Result<Claim, Decided>, StoreError> {
         let default_rules = Policy::default().rules();
         let now = self.call(self.store.store_time()).await?;
-        let retention = if record.is_accepted() {
-            UNTIL_OUTCOME
-        } else {
-            record.expires_at.since(now).max(default_rules.retention)
+        let retention = match record {
+            Some(record) if !record.is_accepted() => {
+                record.expires_at.since(now).max(default_rules.retention)
+            }
+            _ => UNTIL_OUTCOME,
         };
         // The worker's limits are unknown here. The worker applies them at its next claim.
         let rules = Rules {
@@ -454,6 +486,7 @@ impl Operator {
         Ok(match self.call(self.store.claim(request)).await? {
             ClaimAnswer::Acquired(claim) => Ok(claim),
             ClaimAnswer::Completed(_) => Err(REFUSED_COMPLETED),
+            ClaimAnswer::Failed(failed) if failed.reason == FailReason::cancelled() => Err(REFUSED_CANCELLED),
             ClaimAnswer::Failed(_) => Err(REFUSED_FAILED),
             _ => Err(REFUSED_CLAIMED),
         })

@@ -1,11 +1,13 @@
-//! The entries of the queues of jobs, the outbox and consumers: listing them and finding one.
+//! The entries of the queues of jobs, the outbox and consumers: what they are, and listing them.
 
 mod blocked;
 mod change;
+pub(crate) mod content;
 pub(crate) mod deliveries;
 mod detach;
 mod erase;
 mod inspect;
+pub(crate) mod locate;
 pub(crate) mod release;
 pub(crate) mod retire;
 mod retries;
@@ -21,19 +23,19 @@ use bytes::Bytes;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::blocked::StoredMessage;
-use self::blocked::{Block, BlockedScan};
-use self::inspect::Inspected;
+use self::blocked::Block;
+use self::inspect::{Inspected, Kind};
+pub use self::locate::StoredMessage;
 pub use self::retries::{Retries, RetryCounts, RetryGroup};
 pub use self::retry_actions::{ChangedRetries, RetryAction};
 use super::{Operator, Result, join_calls};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
 use crate::flow::outcome::retries::placeholder;
-use crate::message::id::DedupKey;
+use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::queue_format::{DecodedEntry, order_hash};
 use crate::store::queue::{Listed, QueueName};
-use crate::store::system_tables::{is_consumer_queue, is_internal};
+use crate::store::system_tables::is_internal;
 
 /// The dead-letter reason of an outbox message that an operator has cancelled.
 pub(crate) const CANCELLED: &str = "cancelled";
@@ -83,7 +85,7 @@ pub struct QueueEntry {
     pub state: EntryState,
     /// When the entry first became due.
     pub since: Option<Timestamp>,
-    /// When a scheduled entry is due. This is not known for the retry of an outbox message.
+    /// When a scheduled entry is due.
     pub due_at: Option<Timestamp>,
     /// The number of failed attempts.
     pub failed_attempts: u32,
@@ -137,10 +139,12 @@ struct StoredEntry {
     delay: Duration,
     /// The entry's ID and the cursor of its page, or `k` and the order hash for the first entry of a blocked key.
     handle: String,
+    /// The key that is stored in the entry.
     key: Option<DedupKey>,
+    /// The key under which a worker claims it. That is `key`, unless a plain outbox message was sent to a job queue.
+    /// It is `None` for a destination's message, which is never claimed.
+    claimed_key: Option<DedupKey>,
     is_redriven: bool,
-    /// Whether it came from a broker.
-    is_message: bool,
     /// The topic or queue whose consumer must run it.
     source: Option<Arc<str>>,
     /// Present if it is known to be the first entry of a blocked key.
@@ -152,11 +156,12 @@ impl StoredEntry {
     fn new(queue: &QueueName, listed: Listed, hint: &str) -> Self {
         let decoded = DecodedEntry::read(queue, &listed.body);
         let is_redriven = |decoded: &DecodedEntry| decoded.metadata.is_some() && !decoded.is_stored_message();
+        let key = decoded.as_ref().and_then(|decoded| Some(decoded.key_and_fingerprint.as_ref()?.0.clone()));
+        let derived_key = || is_job_queue(queue).then(|| key_in_queue(queue, &listed))?;
         Self {
             delay: Duration::ZERO,
             handle: format!("{}.{hint}", listed.id),
             is_redriven: decoded.as_ref().is_some_and(is_redriven),
-            is_message: is_consumer_queue(queue),
             source: decoded
                 .as_ref()
                 .filter(|decoded| decoded.is_stored_message())
@@ -165,7 +170,8 @@ impl StoredEntry {
                 listed.history.last_error.as_deref(),
                 decoded.as_ref().map(|decoded| &decoded.delivery),
             ),
-            key: decoded.and_then(|decoded| decoded.key_and_fingerprint).map(|(key, _)| key),
+            claimed_key: key.clone().or_else(derived_key),
+            key,
             block: None,
             listed,
         }
@@ -187,16 +193,37 @@ impl StoredEntry {
         placeholder::is_marked(&self.listed.history)
     }
 
-    /// Returns why the entry can't be changed. `has_note` is whether it was stored together with its key.
-    fn refusal(&self, has_note: bool, state: EntryState) -> Option<&'static str> {
-        match (&self.key, state) {
-            _ if self.is_placeholder() => Some(PLACEHOLDER),
-            // Its dead letter is removed when the key has an outcome, so cancelling would lose the message.
-            _ if self.is_redriven => Some("this message belongs to a redrive; stop the redrive instead"),
-            (Some(_), EntryState::Running) if !has_note => Some(UNSTOPPABLE),
-            _ => None,
-        }
+    const fn is_for_destination(&self) -> bool {
+        self.claimed_key.is_none()
     }
+}
+
+fn is_job_queue(queue: &QueueName) -> bool {
+    queue.as_str().starts_with("jobs:")
+}
+
+/// Returns the key that names an entry without a stored key: its queue as the scope, and its own ID.
+fn key_in_queue(queue: &QueueName, listed: &Listed) -> Option<DedupKey> {
+    Some(DedupKey::new(Scope::stored(queue.as_str())?, MessageId::new(listed.id.to_string()).ok()?))
+}
+
+/// The consequence of cancelling an entry that [is the only copy](is_only_copy) of its message.
+pub const ONLY_COPY_WARNING: &str = "The store has the only copy of this message, because its sender was told that it \
+     has arrived. Cancelling destroys it, and leaves no dead letter.";
+
+/// Returns whether `entry` is an accepted webhook, an accepted request or an MQTT message.
+#[must_use]
+pub fn is_only_copy(queue: &str, entry: &QueueEntry) -> bool {
+    entry.key.is_some() && ["webhook:", "http:", "mqtt:"].iter().any(|prefix| queue.starts_with(prefix))
+}
+
+/// Returns whether the waiting messages of `queue` are for an outbox destination. It is `false` for an empty queue.
+///
+/// # Errors
+/// When the store fails, or the queue's name is invalid.
+pub async fn is_destination(operator: &Operator, queue: &str) -> Result<bool> {
+    let first = operator.read_entries(&user_queue(queue)?, &mut None, 1).await?;
+    Ok(first.iter().any(StoredEntry::is_for_destination))
 }
 
 impl Operator {
@@ -277,49 +304,6 @@ impl Operator {
             ..StoredEntry::new(queue, listed, &start)
         };
         Ok(page.entries.into_iter().enumerate().map(decode).collect())
-    }
-
-    async fn find_entry(&self, queue: &QueueName, name: &str) -> Result<Option<Inspected>> {
-        let handle =
-            name.split_once('.').and_then(|(id, hint)| Some((uuid::Uuid::try_parse(id).ok()?, hint)));
-        let (id, hint) = handle.unzip();
-        let has_handle =
-            |stored: &StoredEntry| id.is_some_and(|id| id.as_bytes() == stored.listed.id.as_bytes());
-        let mut found = None;
-        let mut cursor = None;
-        // A consumer's queue has one scope, so the first entry with an ID is the only one.
-        let is_certain =
-            |stored: &StoredEntry| has_handle(stored) || stored.is_message && stored.id() == name;
-        if let Some(order) = hint.and_then(|hint| hint.strip_prefix('k')?.parse().ok()) {
-            found = self.first_entry(queue, order).await?.filter(has_handle);
-        } else if id.is_none() && is_consumer_queue(queue) {
-            found = BlockedScan::for_query(self, queue, None).find(is_certain).await?;
-        } else if let Some(start) = hint.and_then(from_hex).filter(|start| !start.is_empty()) {
-            // The cursor is only a hint. If the store fails, the search below reports that.
-            let page = self.read_entries(queue, &mut Some(start), MAX_PAGE_SIZE).await;
-            found = page.unwrap_or_default().into_iter().find(has_handle);
-        }
-        while !found.as_ref().is_some_and(is_certain) {
-            let page = self.read_entries(queue, &mut cursor, MAX_PAGE_SIZE).await?;
-            for stored in page.into_iter().filter(|stored| has_handle(stored) || stored.id() == name) {
-                if found.as_ref().is_some_and(|first| first.key != stored.key) {
-                    return Err(InvalidSetting::new(
-                        "entry",
-                        "matches jobs of several scopes; pass its handle",
-                    )
-                    .into());
-                }
-                found = Some(stored);
-            }
-            if cursor.is_none() {
-                break;
-            }
-        }
-        let Some(stored) = found else { return Ok(None) };
-        let in_flight = self.deliveries_in_flight(queue).await?;
-        Ok(Some(
-            self.inspect_entry(queue, stored, self.call(self.store.store_time()).await?, &in_flight).await?,
-        ))
     }
 }
 

@@ -15,7 +15,7 @@
 //! A plan is stored like a job: as an accepted queue entry, whose note holds the progress. When the redrive ends, the
 //! plan moves to the dead-letter list of the same queue, which serves as the history.
 
-mod candidate;
+pub(crate) mod candidate;
 mod execute;
 mod identify;
 mod log;

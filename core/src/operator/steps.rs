@@ -140,6 +140,12 @@ impl Operator {
             .collect())
     }
 
+    /// Returns whether `key` has an interrupted step that only `force` lets run again.
+    pub(super) async fn has_unknown_effect(&self, key: &DedupKey) -> Result<bool, StoreError> {
+        let steps = unless_damaged(self.store.steps_of(key).await)?;
+        Ok(steps.iter().flatten().any(StoredStep::needs_operator))
+    }
+
     /// For the prompt that cancels a job: names the steps that have run, if any.
     #[doc(hidden)]
     pub async fn steps_before_cancel(&self, key: Option<&DedupKey>) -> Result<Option<String>> {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::Undelivered;
-use crate::clock::{Clock, jittered};
+use crate::clock::{Clock, format_utc, jittered};
 use crate::health::{HealthCell, HealthIssue, QueueIssueKind};
 use crate::policy::Backoff;
 use crate::store::queue::QueueName;
@@ -34,19 +34,29 @@ impl<'a> Pause<'a> {
     /// Records that a delivery that began at `started_at` found the destination unavailable.
     pub(super) fn record_unavailable(&mut self, error: &Undelivered, started_at: Duration, now: Duration) {
         let destination = self.queue.as_str();
-        let (until, probes) = match self.paused {
+        let (probe_at, probes) = match self.paused {
             // The delivery was already in flight when the pause began, so it does not count as a probe.
             Some((until, probes)) if started_at < until => (until, probes),
             before => {
                 let probes = before.map_or(0, |(_, probes)| probes.saturating_add(1));
-                if before.is_none() {
-                    tracing::warn!(destination, why = %error, "the destination is down; deliveries are paused and no attempts are counted");
-                }
-                self.issue().degrade_quietly(format!("the destination {destination:?} is down: {error}"));
                 (now + jittered(self.clock, PROBE_BACKOFF.ceiling(probes + 1), 0.5..1.0), probes)
             }
         };
-        self.paused = Some((until.max(now + error.retry_after.unwrap_or_default().min(MAX_PAUSE)), probes));
+        let until = probe_at.max(now + error.retry_after.unwrap_or_default().min(MAX_PAUSE));
+        let was_until = self.paused.replace((until, probes)).map(|(until, _)| until);
+        if was_until == Some(until) {
+            return;
+        }
+        // Ordinary probes follow each other so closely that their times are of no interest.
+        let paused_for = until.saturating_sub(now);
+        let end = (paused_for > PROBE_BACKOFF.max).then(|| format_utc(self.clock.wall().after(paused_for)));
+        let was_long = was_until.is_some_and(|until| until > now + PROBE_BACKOFF.max);
+        if was_until.is_none() || end.is_some() && !was_long {
+            tracing::warn!(destination, why = %error, until = end, "the destination is down; deliveries are paused and no attempts are counted");
+        }
+        let end =
+            end.map(|end| format!("; as it has asked, nothing is sent before {end}")).unwrap_or_default();
+        self.issue().degrade_quietly(format!("the destination {destination:?} is down: {error}{end}"));
     }
 
     /// Records that the destination responded to a delivery that began at `started_at`.

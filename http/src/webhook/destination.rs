@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::__private::format_utc;
 use einmal::ErrorChain;
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use einmal::{Backoff, Clock};
@@ -144,15 +145,20 @@ impl WebhookDestination {
         deadline: Duration,
     ) -> Result<(), Undelivered> {
         let gone_at = || gone_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let still_gone = || {
+        let next_probe = |gone_at: Duration| {
+            let remaining = (gone_at + GONE_PROBE_INTERVAL).saturating_sub(self.clock.monotonic());
+            format_utc(self.clock.wall().after(remaining))
+        };
+        let still_gone = |gone_at| {
             Undelivered::down(format!(
-                "{} responded with 410, and is tried only every 15 minutes; repair it, or set another URL",
-                endpoint.url
+                "{} responded with 410, and is tried only every 15 minutes, next at {}; repair it, or set another URL",
+                endpoint.url,
+                next_probe(gone_at)
             ))
         };
         let was_gone_at = *gone_at();
-        if was_gone_at.is_some_and(|at| self.clock.monotonic() < at + GONE_PROBE_INTERVAL) {
-            return Err(still_gone());
+        if let Some(at) = was_gone_at.filter(|at| self.clock.monotonic() < *at + GONE_PROBE_INTERVAL) {
+            return Err(still_gone(at));
         }
         let Err(mut failure) = self.post(endpoint, message, deadline).await else {
             gone_at().take_if(|at| Some(*at) == was_gone_at);
@@ -163,12 +169,13 @@ impl WebhookDestination {
             failure.kind = FailureKind::Unavailable;
         }
         if failure.kind == FailureKind::Gone {
-            if gone_at().replace(self.clock.monotonic()).is_none() {
-                tracing::error!(endpoint = %endpoint.url, "the endpoint responded with 410; it will be tried again in 15 minutes");
+            let now = self.clock.monotonic();
+            if gone_at().replace(now).is_none() {
+                tracing::error!(endpoint = %endpoint.url, until = next_probe(now), "the endpoint responded with 410; it will be tried again in 15 minutes");
             }
             // Probes must not dead-letter the backlog.
             if was_gone_at.is_some() {
-                return Err(still_gone());
+                return Err(still_gone(now));
             }
         }
         Err(failure.undelivered(Undelivered::down))

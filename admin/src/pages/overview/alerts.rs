@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use einmal::__private::stops_nothing;
 use einmal::Timestamp;
 use einmal::operator::{Pause, Queue, Redrive, RedriveState, WorkerStatus, error_heading};
 use maud::{Markup, html};
@@ -29,6 +30,10 @@ pub(super) fn pauses(
                 p {
                     @if let Some(parts) = status.and_then(|status| still_running(status, &pause.scope)) {
                         strong { (short_text(pause.scope.as_str())) " is only partly paused." } " " (parts) " "
+                    } @else if status.is_some_and(|status| stops_nothing(status, &pause.scope)) {
+                        strong { "The pause of " (short_text(pause.scope.as_str())) " stops nothing at present." }
+                        " No running worker has this scope. Workers that start later will be paused, but outbox "
+                        "destinations can't be paused. "
                     } @else {
                         strong { (short_text(pause.scope.as_str())) " is paused." } " "
                     }
@@ -68,9 +73,9 @@ pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Markup {
     }
 }
 
-pub(super) fn queues(queues: &[Queue], pauses: &[Pause]) -> Markup {
+pub(super) fn queues(queues: &[Queue], paused: &[&str]) -> Markup {
     let dead: u64 = queues.iter().map(dead_letter_count).sum();
-    let unattended = queues.iter().filter(|queue| is_unattended(queue, pauses)).count() as u64;
+    let unattended = queues.iter().filter(|queue| is_unattended(queue, paused)).count() as u64;
     html! {
         @if dead > 0 {
             .notice.bad data-alert="dead" {

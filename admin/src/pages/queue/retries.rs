@@ -11,7 +11,11 @@ use crate::text::{format_duration, number, relative_time, short_text};
 
 const MAX_GROUPS: usize = 20;
 
-pub(super) fn card(context: &RequestContext, Retries { counts, groups, .. }: &Retries) -> Markup {
+pub(super) fn card(
+    context: &RequestContext,
+    Retries { counts, groups, .. }: &Retries,
+    is_destination: bool,
+) -> Markup {
     let now = context.operator().now();
     let row = |group: &RetryGroup| {
         let params = Params::new("queue", &counts.queue).with("group", &group.id);
@@ -24,7 +28,7 @@ pub(super) fn card(context: &RequestContext, Retries { counts, groups, .. }: &Re
             html! {
                 @if context.can_operate() {
                     a.button href=(params.link("retry-group")) { "Retry now…" } " "
-                    a.button href=(params.link("dead-letter-group")) { "Dead-letter now…" }
+                    @if !is_destination { a.button href=(params.link("dead-letter-group")) { "Dead-letter now…" } }
                 }
             },
         ]

@@ -1,18 +1,11 @@
-//! Reads the first entries of a queue's blocked keys, and finds a waiting message among them.
+//! Reads the first entries of a queue's blocked keys, and wakes such keys.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
-use serde::Serialize;
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::{QueueEntry, StoredEntry};
+use super::StoredEntry;
 use crate::error::StoreError;
-use crate::message::id::DedupKey;
-use crate::operator::{Operator, Result};
-use crate::queue_format::entry_id;
-use crate::store::queue::{FirstEntry, InOrderQueue, NoteRequest, QueueName, Wake};
-use crate::store::system_tables::is_queue_of;
+use crate::operator::Operator;
+use crate::store::queue::{FirstEntry, InOrderQueue, QueueName, Wake};
 
 const PAGE_SIZE: usize = 256;
 
@@ -22,16 +15,6 @@ pub(super) struct Block {
     pub(super) order: u64,
     pub(super) delay: Duration,
     pub(super) followers: u64,
-}
-
-/// A message or job that waits in the store.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct StoredMessage {
-    /// The name of its queue.
-    pub queue: String,
-    /// Its entry, if it waits for a retry. A message with an ordering key is searched among 10,000 blocked keys.
-    pub entry: Option<QueueEntry>,
 }
 
 /// A scan of the blocked keys. They are sorted by hash, so any part of the scan is a random sample.
@@ -137,46 +120,6 @@ impl<'a> BlockedScan<'a> {
 }
 
 impl Operator {
-    /// Returns where `key` waits in the queue of its consumer or job worker, if it does.
-    pub(in crate::operator) async fn stored_message(&self, key: &DedupKey) -> Result<Option<StoredMessage>> {
-        let Some((queue, first)) = self.locate(key).await? else { return Ok(None) };
-        let mut entry = None;
-        if let Some(stored) = first.filter(StoredEntry::awaits_retry) {
-            let store_time = self.call(self.store.store_time()).await?;
-            entry = Some(self.inspect_entry(&queue, stored, store_time, &HashSet::new()).await?.entry);
-        }
-        Ok(Some(StoredMessage { queue: queue.to_string(), entry }))
-    }
-
-    /// Makes `key` due if it is the first entry of a blocked key, so that a worker sees a change to its record.
-    pub(in crate::operator) async fn wake_message(&self, key: &DedupKey) -> Result<(), StoreError> {
-        let Some((queue, Some(first))) = self.locate(key).await? else { return Ok(()) };
-        self.wake_keys(&queue, vec![first.order()]).await
-    }
-
-    /// Returns the queue in which `key` waits, and its entry if that is the first of a blocked key.
-    async fn locate(&self, key: &DedupKey) -> Result<Option<(QueueName, Option<StoredEntry>)>, StoreError> {
-        let id = entry_id(key);
-        if self.in_order().is_none() || self.call(self.queue()?.note(id, NoteRequest::Read)).await?.is_none()
-        {
-            return Ok(None);
-        }
-        let mut queues = self
-            .store
-            .all_counts()
-            .await?
-            .into_iter()
-            .filter(|counts| counts.waiting > 0)
-            .map(|counts| counts.queue);
-        let own = queues.find(|queue| is_queue_of(queue.as_str(), key.scope()));
-        let Some(queue) = own else { return Ok(None) };
-        let first = match self.first_entry(&queue, xxh3_64(id.as_bytes())).await? {
-            None => BlockedScan::for_query(self, &queue, None).find(|stored| stored.listed.id == id).await?,
-            first => first,
-        };
-        Ok(Some((queue, first)))
-    }
-
     pub(super) fn in_order(&self) -> Option<&dyn InOrderQueue> {
         self.store.queue()?.in_order()
     }

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use super::{CANCELLED, EntryChange, Inspected, RetryAction, StoredEntry, UNSTOPPABLE, user_queue};
+use super::{
+    CANCELLED, EntryChange, Inspected, Kind, PLACEHOLDER, RetryAction, StoredEntry, UNSTOPPABLE, user_queue,
+};
 use crate::claim::{
     ClaimAnswer, ClaimRequest, Failing, Fence, Phase, Record, Rules, SettleAnswer, Stage, Token, Transition,
 };
@@ -18,13 +20,12 @@ use crate::store::DedupStoreExt;
 use crate::store::queue::{
     AmendRequest, Amendment, DelayEnd, EndDelayRequest, EntryLocation, NoteRequest, QueueName, Shard, Verdict,
 };
+use crate::store::system_tables::is_consumer_queue;
 
 const NOT_SCHEDULED: EntryChange = EntryChange::Refused("it is already due or running");
 const HELD: EntryChange = EntryChange::Refused(
     "it is held behind an earlier message of its ordering key; retry or dead-letter that message",
 );
-const ONLY_COPY: EntryChange =
-    EntryChange::Refused("the store has the only copy of this message; dead-letter it instead");
 const UNSUPPORTED: EntryChange =
     EntryChange::Refused("the store can't change delayed entries; upgrade it and run its migrations");
 const ENDED: EntryChange = EntryChange::Refused("a job with this ID has already ended");
@@ -47,31 +48,55 @@ impl Operator {
     /// See [`entry`](Self::entry).
     pub async fn cancel_entry(&self, queue: &str, entry: &str, actor: &Actor) -> Result<EntryChange> {
         let queue = user_queue(queue)?;
-        let inspected = match self.find_entry(&queue, entry).await? {
-            None => return Ok(EntryChange::NotFound),
-            Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
-            Some(inspected) if inspected.stored.is_message => return Ok(ONLY_COPY),
-            Some(inspected) => inspected,
-        };
-        self.audit_entry(actor, "cancel", &queue, &inspected.stored).await?;
-        self.cancel_inspected(&queue, &inspected).await
+        let Some(inspected) = self.find_entry(&queue, entry).await? else { return Ok(EntryChange::NotFound) };
+        if let Some(reason) = inspected.kind.refusal_to_cancel(inspected.entry.state) {
+            return Ok(EntryChange::Refused(reason));
+        }
+        self.audit_and_cancel(&queue, &inspected, "cancel", actor).await
     }
 
-    pub(super) async fn cancel_inspected(
+    pub(super) async fn audit_and_cancel(
+        &self,
+        queue: &QueueName,
+        inspected: &Inspected,
+        action: &str,
+        actor: &Actor,
+    ) -> Result<EntryChange> {
+        self.audit_entry(actor, action, queue, &inspected.stored).await?;
+        let change = self.apply_cancellation(queue, inspected).await?;
+        if !matches!(change, EntryChange::Refused(_)) {
+            let order = self.key_left_blocked(queue, &inspected.stored).await?;
+            self.wake_keys(queue, Vec::from_iter(order)).await?;
+        }
+        Ok(change)
+    }
+
+    /// Returns the order hash of an entry that was just cancelled, if the entries behind it would otherwise wait for
+    /// the rest of its delay.
+    pub(super) async fn key_left_blocked(
+        &self,
+        queue: &QueueName,
+        cancelled: &StoredEntry,
+    ) -> Result<Option<u64>, StoreError> {
+        let order = cancelled.order();
+        if cancelled.block.is_some() || !cancelled.is_for_destination() {
+            return Ok(cancelled.block.map(|_| order));
+        }
+        // A delivery in flight may have failed since the entry was read, and blocked the key.
+        let first = self.first_entry(queue, order).await?;
+        Ok(first
+            .filter(|first| !first.awaits_retry() && first.listed.number > cancelled.listed.number)
+            .map(|_| order))
+    }
+
+    pub(super) async fn apply_cancellation(
         &self,
         queue: &QueueName,
         inspected: &Inspected,
     ) -> Result<EntryChange> {
-        let change = self.apply_cancellation(queue, inspected).await?;
-        // The entries behind it would otherwise wait for the rest of its delay.
-        self.wake_keys(queue, inspected.stored.block.iter().map(|block| block.order).collect()).await?;
-        Ok(change)
-    }
-
-    async fn apply_cancellation(&self, queue: &QueueName, inspected: &Inspected) -> Result<EntryChange> {
-        let Inspected { stored, record, has_note, .. } = inspected;
+        let Inspected { stored, record, kind, .. } = inspected;
         let Some(key) = &stored.key else { return self.cancel_message(queue, stored).await };
-        if !has_note {
+        if *kind == Kind::SentJob {
             return self.cancel_sent_job(queue, stored, key, record.as_ref()).await;
         }
         let amendment = Amendment::Cancel { retention: Policy::default().rules().retention };
@@ -89,9 +114,9 @@ impl Operator {
     /// See [`entry`](Self::entry).
     pub async fn run_entry_now(&self, queue: &str, entry: &str, actor: &Actor) -> Result<EntryChange> {
         let queue = user_queue(queue)?;
-        let Inspected { stored, record, has_note, .. } = match self.find_entry(&queue, entry).await? {
+        let Inspected { stored, record, kind, .. } = match self.find_entry(&queue, entry).await? {
             None => return Ok(EntryChange::NotFound),
-            Some(Inspected { refusal: Some(reason), .. }) => return Ok(EntryChange::Refused(reason)),
+            Some(Inspected { kind: Kind::Placeholder, .. }) => return Ok(EntryChange::Refused(PLACEHOLDER)),
             Some(inspected) if inspected.entry.held_by.is_some() => return Ok(HELD),
             Some(inspected) if !inspected.entry.can_run_now => return Ok(NOT_SCHEDULED),
             Some(Inspected { stored, .. }) if stored.block.is_some() => {
@@ -101,15 +126,15 @@ impl Operator {
         };
         self.audit_entry(actor, "run-now", &queue, &stored).await?;
         let delay = Duration::ZERO;
-        let is_applied = match &stored.key {
-            Some(key) if has_note => {
+        let is_applied = match &stored.claimed_key {
+            Some(key) if !matches!(kind, Kind::SentJob | Kind::Outgoing) => {
                 self.amend_entry(&queue, &stored, key, Amendment::Reschedule { delay }).await?
             }
             _ if !stored.delay.is_zero() => self.end_delay(&queue, &stored, DelayEnd::Due).await?,
             key => {
                 // A job's backoff is also stored in its record.
                 if let (Some(key), Some(record)) = (key, &record)
-                    && self.claim_and_release(key, record, None).await? != Decided::Done
+                    && self.claim_and_release(key, Some(record), None).await? != Decided::Done
                 {
                     return Ok(NOT_SCHEDULED);
                 }
@@ -222,7 +247,7 @@ impl Operator {
         queue: &QueueName,
         stored: &StoredEntry,
     ) -> Result<()> {
-        let kind = if stored.key.is_some() && !stored.is_message { "job" } else { "message" };
+        let kind = if stored.key.is_some() && !is_consumer_queue(queue) { "job" } else { "message" };
         let what = format!("{kind} {:?} in the queue {:?}", stored.id(), queue.as_str());
         self.record(actor, action, what, stored.key.as_ref()).await
     }

@@ -59,7 +59,7 @@ impl Operator {
         {
             return Ok(false);
         }
-        let Ok(claim) = self.claim_for_change(key, record).await? else { return Ok(false) };
+        let Ok(claim) = self.claim_for_change(key, Some(record)).await? else { return Ok(false) };
         let moved =
             if claim.stage == Stage::Run { self.move_entry(queue, key, first).await } else { Ok(false) };
         self.call(self.store.settle(&claim, Transition::Release { delay: Duration::ZERO })).await?;

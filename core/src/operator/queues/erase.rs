@@ -1,10 +1,10 @@
 //! Finds the waiting jobs and messages that contain erased data, and cancels them if the erasure allows that.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 
-use super::{EntryChange, MAX_PAGE_SIZE, StoredEntry};
+use super::{EntryChange, Kind, MAX_PAGE_SIZE, StoredEntry};
 use crate::error::StoreError;
 use crate::operator::erase::{Match, Redaction};
 use crate::operator::{Obstacle, Operator, Result, join_calls};
@@ -16,6 +16,22 @@ impl Operator {
         &self,
         queue: &QueueName,
         redaction: &mut Redaction<'_>,
+    ) -> Result<()> {
+        // The keys wake last, because a relay would otherwise deliver the matches behind a cancelled one.
+        let mut blocked = BTreeSet::new();
+        let erased = self.cancel_matches(queue, redaction, &mut blocked).await;
+        for orders in Vec::from_iter(blocked).chunks(MAX_PAGE_SIZE) {
+            self.wake_keys(queue, orders.to_vec()).await?;
+        }
+        erased
+    }
+
+    /// Adds the keys that cancelled entries have left blocked to `blocked`.
+    async fn cancel_matches(
+        &self,
+        queue: &QueueName,
+        redaction: &mut Redaction<'_>,
+        blocked: &mut BTreeSet<u64>,
     ) -> Result<()> {
         let mut cursor = None;
         loop {
@@ -35,7 +51,7 @@ impl Operator {
                 }
                 let key = stored.key.clone();
                 let body = stored.listed.body.clone();
-                if let Some(obstacle) = self.erase_entry(queue, stored, redaction).await? {
+                if let Some(obstacle) = self.erase_entry(queue, stored, redaction, blocked).await? {
                     redaction.leave(name, obstacle);
                 } else {
                     redaction.report.cancelled += 1;
@@ -62,21 +78,28 @@ impl Operator {
         queue: &QueueName,
         stored: StoredEntry,
         redaction: &Redaction<'_>,
+        blocked: &mut BTreeSet<u64>,
     ) -> Result<Option<Obstacle>> {
         if !redaction.erasure.cancels_pending && !stored.is_redriven && !stored.is_placeholder() {
             return Ok(Some(Obstacle::Pending));
         }
         let store_time = self.call(self.store.store_time()).await?;
         let inspected = self.inspect_entry(queue, stored, store_time, &HashSet::new()).await?;
-        let is_removed = match inspected.refusal {
-            Some(_) => false,
-            None if redaction.is_preview => true,
-            None => match self.cancel_inspected(queue, &inspected).await? {
-                EntryChange::Applied | EntryChange::NotFound => true,
-                EntryChange::Requested => inspected.stored.key.is_none(),
-                EntryChange::Refused(_) => false,
-            },
+        // An erasure is meant to destroy the only copy of a consumer's message.
+        if inspected.kind != Kind::Consumed
+            && inspected.kind.refusal_to_cancel(inspected.entry.state).is_some()
+        {
+            return Ok(Some(Obstacle::InFlight));
+        }
+        if redaction.is_preview {
+            return Ok(None);
+        }
+        let is_removed = match self.apply_cancellation(queue, &inspected).await? {
+            EntryChange::Applied | EntryChange::NotFound => true,
+            EntryChange::Requested => inspected.kind == Kind::Outgoing,
+            EntryChange::Refused(_) => return Ok(Some(Obstacle::InFlight)),
         };
+        blocked.extend(self.key_left_blocked(queue, &inspected.stored).await?);
         Ok((!is_removed).then_some(Obstacle::InFlight))
     }
 }

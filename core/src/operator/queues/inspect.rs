@@ -7,20 +7,69 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use super::deliveries::Attempt;
-use super::{EntryState, QueueEntry, StoredEntry};
+use super::{EntryState, PLACEHOLDER, QueueEntry, StoredEntry, UNSTOPPABLE};
 use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::operator::Operator;
 use crate::store::queue::{Listed, NoteRequest, QueueName};
+use crate::store::system_tables::is_consumer_queue;
+
+const ONLY_COPY: &str = "the store has the only copy of this message; dead-letter it instead";
+const REDRIVEN: &str = "it came from a redrive, and cancelling would lose it; dead-letter it instead";
+
+/// How an entry came into its queue, which decides what an operator can do with it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// It stands for a dead letter that holds its ordering key.
+    Placeholder,
+    /// A dead letter that runs again. The dead letter is removed when the key has an outcome.
+    Redriven,
+    /// A broker's message that waits for a retry, or behind one.
+    Consumed,
+    /// A job, a request, a webhook or an MQTT message that was stored together with its key.
+    Accepted,
+    /// A job that was sent through the outbox. It has no record until it first runs.
+    SentJob,
+    /// An outbox message without a key of its own.
+    Outgoing,
+}
+
+impl Kind {
+    fn new(queue: &QueueName, stored: &StoredEntry, has_note: bool) -> Self {
+        if stored.is_placeholder() {
+            Self::Placeholder
+        } else if stored.is_redriven {
+            Self::Redriven
+        } else if is_consumer_queue(queue) {
+            Self::Consumed
+        } else if stored.key.is_none() {
+            Self::Outgoing
+        } else if has_note {
+            Self::Accepted
+        } else {
+            Self::SentJob
+        }
+    }
+
+    /// Returns why an entry in this state can't be cancelled.
+    pub(super) const fn refusal_to_cancel(self, state: EntryState) -> Option<&'static str> {
+        match (self, state) {
+            (Self::Placeholder, _) => Some(PLACEHOLDER),
+            (Self::Redriven, _) => Some(REDRIVEN),
+            (Self::Consumed, _) => Some(ONLY_COPY),
+            (Self::SentJob, EntryState::Running) => Some(UNSTOPPABLE),
+            _ => None,
+        }
+    }
+}
 
 /// An entry, with what the store knows about its key.
 pub(super) struct Inspected {
     pub(super) stored: StoredEntry,
     pub(super) entry: QueueEntry,
     pub(super) record: Option<Record>,
-    pub(super) has_note: bool,
-    pub(super) refusal: Option<&'static str>,
+    pub(super) kind: Kind,
 }
 
 /// An entry's state, and the time until it is due. The time is zero if it has passed or is not known.
@@ -34,8 +83,8 @@ impl Progress {
     fn without_record(stored: &StoredEntry, in_flight: &HashSet<Attempt>) -> Self {
         let Listed { number, history, .. } = &stored.listed;
         let delay = block_delay(stored).unwrap_or(stored.delay);
-        // Only the relay knows when it retries an outbox message.
-        let awaits_relay = stored.key.is_none() && (history.failures > 0 || history.postponed > 0);
+        // A store without an ordered queue does not show when a relay retries a message.
+        let awaits_relay = stored.is_for_destination() && stored.awaits_retry() && stored.block.is_none();
         if in_flight.contains(&Attempt::new(*number, history)) {
             Self { state: EntryState::Running, delay }
         } else if awaits_relay {
@@ -90,7 +139,7 @@ impl Operator {
     ) -> Result<Inspected, StoreError> {
         let (stored, held_by) = self.place_in_order(queue, stored).await?;
         let Listed { id, body, age, history, .. } = &stored.listed;
-        let (record, note) = match &stored.key {
+        let (record, note) = match &stored.claimed_key {
             Some(key) => (
                 self.call(self.store.get(key)).await?,
                 self.call(self.queue()?.note(*id, NoteRequest::Read)).await?,
@@ -101,9 +150,12 @@ impl Operator {
             || Progress::without_record(&stored, in_flight),
             |record| Progress::with_record(&stored, record, held_by.is_some(), store_time),
         );
-        let has_note = note.is_some();
+        let kind = Kind::new(queue, &stored, note.is_some());
         let cancel_requested = note.is_some_and(|note| note.cancel);
-        let refusal = stored.refusal(has_note, state);
+        let is_changeable = kind != Kind::Placeholder && state != EntryState::Running;
+        let is_delayed = !stored.delay.is_zero() && !stored.awaits_retry();
+        // `run-now` succeeds on a failed outbox message even if its backoff has just ended.
+        let is_relays_retry = stored.is_for_destination() && stored.awaits_retry();
         let entry = QueueEntry {
             id: stored.id(),
             handle: stored.handle.clone(),
@@ -118,15 +170,13 @@ impl Operator {
             last_error: history.last_error.clone(),
             bytes: body.len(),
             cancel_requested,
-            can_cancel: refusal.is_none() && !cancel_requested && !stored.is_message,
-            can_run_now: refusal.is_none() && state == EntryState::Scheduled,
-            can_dead_letter: !stored.is_placeholder()
-                && state != EntryState::Running
-                && (stored.awaits_retry() || has_note && held_by.is_some()),
+            can_cancel: kind.refusal_to_cancel(state).is_none() && !cancel_requested,
+            can_run_now: is_changeable && (state == EntryState::Scheduled || is_relays_retry),
+            can_dead_letter: stored.is_for_destination() || is_changeable && !is_delayed,
             dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
             held_by,
         };
-        Ok(Inspected { stored, entry, record, has_note, refusal })
+        Ok(Inspected { stored, entry, record, kind })
     }
 
     /// Looks up whether the ordering key of a due entry is blocked. The key's first entry is returned with its block,
@@ -136,7 +186,7 @@ impl Operator {
         queue: &QueueName,
         stored: StoredEntry,
     ) -> Result<(StoredEntry, Option<String>), StoreError> {
-        if stored.key.is_none() || stored.block.is_some() || !stored.delay.is_zero() {
+        if stored.block.is_some() || !stored.delay.is_zero() {
             return Ok((stored, None));
         }
         Ok(match self.first_entry(queue, stored.order()).await? {

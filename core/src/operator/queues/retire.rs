@@ -82,7 +82,7 @@ impl Operator {
         record: &Record,
         reason: &FailReason,
     ) -> Result<bool, StoreError> {
-        let Ok(mut claim) = self.claim_for_change(key, record).await? else { return Ok(false) };
+        let Ok(mut claim) = self.claim_for_change(key, Some(record)).await? else { return Ok(false) };
         if claim.stage == Stage::Run {
             self.call(self.store.settle(&claim, Transition::Fail(Failing::ForGood(reason.clone())))).await?;
         }

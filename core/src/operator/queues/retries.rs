@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::blocked::BlockedScan;
 use super::subscriptions::{StoredSource, mark};
 use super::waits::{Head, Reason, Sample};
-use super::{EntryPage, StoredEntry, invalid_cursor, user_queue};
+use super::{EntryPage, StoredEntry, invalid_cursor, is_job_queue, user_queue};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
@@ -67,6 +67,9 @@ pub struct RetryCounts {
     /// Reports leave these out, because a NATS subject can name a customer.
     #[serde(skip)]
     unsubscribed_sources: Vec<String>,
+    /// Whether a relay reads the queue instead of a worker. Reports never cover such a queue.
+    #[serde(skip)]
+    pub(super) is_destination: bool,
 }
 
 impl RetryCounts {
@@ -98,6 +101,8 @@ impl fmt::Display for RetryCounts {
             }
         }
         match (self.waits_for.obstacle(), self.ready.saturating_add(self.due)) {
+            (Some(_), _) if self.is_destination => f.write_str("; all wait for a relay"),
+            (None, count @ 1..) if self.is_destination => write!(f, "; {count} due"),
             (Some(obstacle), _) => write!(f, "; all wait for {obstacle}"),
             (None, 1) if self.unsubscribed == 0 => f.write_str("; 1 is running or waits for a handler"),
             (None, count @ 2..) if self.unsubscribed == 0 => {
@@ -246,8 +251,10 @@ impl Retries {
 }
 
 /// Returns what the due messages of a queue wait for, as far as the store shows it.
-fn waits_for(all: &[Counts], stored: &Counts) -> Reason {
-    if Scope::stored(queue_scope(stored.queue.as_str())).is_some_and(|scope| pause::is_paused(all, &scope)) {
+fn waits_for(all: &[Counts], stored: &Counts, is_destination: bool) -> Reason {
+    let scope = Scope::stored(queue_scope(stored.queue.as_str()));
+    // A relay ignores a pause.
+    if !is_destination && scope.is_some_and(|scope| pause::is_paused(all, &scope)) {
         Reason::Pause
     } else if !stored.is_held && stored.oldest >= Some(WORKER_EXPECTED_AFTER) {
         Reason::Worker
@@ -257,10 +264,10 @@ fn waits_for(all: &[Counts], stored: &Counts) -> Reason {
 }
 
 impl StoredEntry {
-    /// Returns whether a worker has tried this entry, and returned it to the queue with a history.
+    /// Returns whether a worker or a relay has tried this entry, and returned it to the queue with a history.
     pub(super) const fn awaits_retry(&self) -> bool {
         let history = &self.listed.history;
-        self.key.is_some() && (history.failures > 0 || history.postponed > 0)
+        history.failures > 0 || history.postponed > 0
     }
 
     /// Returns the ID and the error of the entry's group, if it waits for a retry.
@@ -280,8 +287,8 @@ impl StoredEntry {
 }
 
 impl Operator {
-    /// Returns the messages or jobs of a queue that wait for a [durable retry](crate::worker::DurableRetries), grouped
-    /// by error. It reads at most about 10,000 messages or 64 MiB, and estimates the rest.
+    /// Returns the messages or jobs of a queue that wait for a [durable retry](crate::worker::DurableRetries), or the
+    /// failed messages of an outbox destination, grouped by error. It reads at most about 10,000 messages or 64 MiB, and estimates the rest.
     ///
     /// # Examples
     ///
@@ -303,8 +310,9 @@ impl Operator {
     pub async fn retries(&self, queue: &str) -> Result<Retries> {
         let queue = user_queue(queue)?;
         let all = self.store.all_counts().await?;
-        let mut retries = self.summarize(&all, &queue, BlockedScan::for_query(self, &queue, None)).await?;
-        if retries.counts.total() > 0 {
+        let scan = BlockedScan::for_query(self, &queue, None);
+        let mut retries = self.summarize(&all, &queue, scan, |_| true).await?;
+        if retries.counts.total() > 0 && !retries.counts.is_destination {
             // Only the workers know their modes, pause switches and circuit breakers.
             let mut reports = self.live_reports().await?;
             reports.retain(|report| is_queue_of(queue.as_str(), &report.scope));
@@ -317,12 +325,13 @@ impl Operator {
     }
 
     /// Works like [`retries`](Self::retries) with a sample that is small enough for every worker to read regularly.
+    /// It leaves out failed outbox messages, which have health issues and metrics of their own.
     pub(crate) async fn sample_retries(
         &self,
         all: &[Counts],
         queue: &QueueName,
     ) -> Result<Retries, StoreError> {
-        self.summarize(all, queue, BlockedScan::for_report(self, queue)).await
+        self.summarize(all, queue, BlockedScan::for_report(self, queue), |entry| entry.key.is_some()).await
     }
 
     async fn summarize(
@@ -330,6 +339,7 @@ impl Operator {
         all: &[Counts],
         queue: &QueueName,
         mut scan: BlockedScan<'_>,
+        is_counted: fn(&StoredEntry) -> bool,
     ) -> Result<Retries, StoreError> {
         let mut retries = Retries::default();
         let mut groups = BTreeMap::new();
@@ -340,7 +350,8 @@ impl Operator {
         let unsubscribed: Vec<_> = rows.into_iter().flat_map(|(_, marks)| marks).collect();
         while let Some(page) = scan.next().await? {
             for entry in page {
-                let group = entry.group(queue);
+                let group = entry.group(queue).filter(|_| is_counted(&entry));
+                retries.counts.is_destination |= group.is_some() && entry.is_for_destination();
                 retries.add_head(&entry, group.as_ref().map(|(_, error)| error), &unsubscribed);
                 let (Some((id, error)), Some(block)) = (group, entry.block) else { continue };
                 let since = self.now_minus(entry.listed.age);
@@ -376,7 +387,7 @@ impl Operator {
         retries.sample.waiting = stored.waiting;
         retries.groups = groups.into_values().collect();
         retries.add_up(stored, self.now());
-        let reason = waits_for(all, stored);
+        let reason = waits_for(all, stored, retries.counts.is_destination);
         let counts = &mut retries.counts;
         if !retries.sample.is_consumer && reason == Reason::Worker && self.has_jobs(queue).await? {
             counts.ready = stored.waiting.saturating_sub(counts.total());
@@ -395,7 +406,7 @@ impl Operator {
 
     /// Tells a job queue from an outbox destination. A job that was sent through the outbox has no key.
     async fn has_jobs(&self, queue: &QueueName) -> Result<bool, StoreError> {
-        Ok(queue.as_str().starts_with("jobs:")
+        Ok(is_job_queue(queue)
             || self.read_entries(queue, &mut None, 1).await?.iter().any(|entry| entry.key.is_some()))
     }
 

@@ -2,15 +2,17 @@
 //!
 //! Neither moves an entry. They change its record under a claim, which excludes a running handler, and make its key
 //! due. A worker then runs or dead-letters the message, so order and the worker's dead-letter settings apply as usual.
+//! An outbox message has no record, so dead-lettering one is the same as cancelling it.
 
 use serde::Serialize;
 
 use super::blocked::BlockedScan;
-use super::{EntryChange, Inspected, PLACEHOLDER, StoredEntry, user_queue};
-use crate::claim::Phase;
+use super::{EntryChange, EntryState, Inspected, Kind, PLACEHOLDER, StoredEntry, user_queue};
+use crate::claim::{Phase, Record};
 use crate::error::StoreError;
 use crate::operator::{Actor, Decided, Operator, Result, join_calls};
 use crate::outcome::FailReason;
+use crate::queue_format::entry_id;
 use crate::store::queue::QueueName;
 
 /// What to do with messages that wait for a retry.
@@ -60,6 +62,7 @@ pub struct ChangedRetries {
 impl Operator {
     /// Applies `action` to the messages of a [group](super::RetryGroup::id), or to all retrying messages of the queue,
     /// and records that in the audit log. Held messages are not changed. It reads one message for each blocked key.
+    /// A destination's messages are dead-lettered only [one at a time](Self::dead_letter_entry), so this skips them.
     ///
     /// # Errors
     /// When the store fails, or the queue's name is invalid.
@@ -99,7 +102,8 @@ impl Operator {
     }
 
     /// Applies [`RetryAction::DeadLetter`] to one [entry](Self::entry), and records that in the audit log. A
-    /// [held](super::QueueEntry::held_by) message becomes a dead letter when the messages before it have ended.
+    /// [held](super::QueueEntry::held_by) message becomes a dead letter when the messages before it have ended. An
+    /// outbox message is [cancelled](Self::cancel_entry), which makes it a dead letter immediately.
     ///
     /// # Errors
     /// See [`entry`](Self::entry).
@@ -107,12 +111,19 @@ impl Operator {
         let queue = user_queue(queue)?;
         match self.find_entry(&queue, entry).await? {
             None => Ok(EntryChange::NotFound),
+            Some(inspected) if inspected.stored.is_for_destination() => {
+                self.audit_and_cancel(&queue, &inspected, RetryAction::DeadLetter.name(), actor).await
+            }
             Some(Inspected { entry, stored, .. }) if entry.can_dead_letter => {
                 self.change_retry(&queue, &stored, RetryAction::DeadLetter, actor).await
             }
-            Some(Inspected { refusal, .. }) => Ok(EntryChange::Refused(
-                refusal.unwrap_or("it is running, or waits neither for a retry nor behind one"),
-            )),
+            Some(Inspected { kind: Kind::Placeholder, .. }) => Ok(EntryChange::Refused(PLACEHOLDER)),
+            Some(Inspected { entry, .. }) if entry.state == EntryState::Running => {
+                Ok(EntryChange::Refused("it is running; try again if that attempt fails"))
+            }
+            Some(_) => {
+                Ok(EntryChange::Refused("it is scheduled for later, and has not failed; cancel it instead"))
+            }
         }
     }
 
@@ -146,16 +157,20 @@ impl Operator {
         }
         let history = &stored.listed.history;
         // The claim of a durable retry ignores the record's due time.
-        if action == RetryAction::RetryNow && stored.awaits_retry() {
+        if action == RetryAction::RetryNow && (stored.awaits_retry() || stored.is_for_destination()) {
             return Ok(Decided::Done);
         }
-        let Some(key) = &stored.key else { return Ok(Decided::Absent) };
-        let Some(record) = self.call(self.store.get(key)).await? else { return Ok(Decided::Absent) };
-        if matches!(record.phase, Phase::Owed(_)) {
-            return Ok(Decided::Done);
+        let Some(key) = &stored.claimed_key else { return Ok(Decided::Absent) };
+        let record = self.call(self.store.get(key)).await?;
+        match &record {
+            Some(Record { phase: Phase::Owed(_), .. }) => return Ok(Decided::Done),
+            None if action == RetryAction::RetryNow => return Ok(Decided::Done),
+            // Only a job that was sent through the outbox waits without a record.
+            None if stored.awaits_retry() || stored.listed.id == entry_id(key) => return Ok(Decided::Absent),
+            _ => {}
         }
         let fail = (action == RetryAction::DeadLetter)
             .then(|| FailReason::by_operator(&actor.who, history.last_error.as_ref().unwrap_or(&actor.why)));
-        self.claim_and_release(key, &record, fail).await
+        self.claim_and_release(key, record.as_ref(), fail).await
     }
 }

@@ -19,6 +19,9 @@ pub fn stranded_remedy(counts: &RetryCounts) -> Option<String> {
              otherwise they become dead letters an hour after the retry period, and a redrive passes those to any \
              handler of the scope, whatever its topic"
         )),
+        Reason::Worker if counts.is_destination => {
+            Some("run a service with that destination until its queue is empty".to_owned())
+        }
         Reason::Worker if scope == counts.queue => {
             Some("run a worker of that queue until it is empty".to_owned())
         }

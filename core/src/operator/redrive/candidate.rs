@@ -24,6 +24,7 @@ use crate::operator::markers::{Marker, REDRIVEN_WITH_ID};
 use crate::operator::{
     DeadLetterInfo, DeadLetterKind, Operator, OperatorError, Result, Selection, Task, join_calls,
 };
+use crate::outcome::{FailReason, Failed};
 use crate::queue_format::split::load;
 use crate::queue_format::{StoredDeadLetter, redrive_key, with_ordering_key};
 use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName};
@@ -59,6 +60,15 @@ pub struct Preview {
     pub resent: u64,
     /// Dead letters that were removed after they were selected.
     pub gone: u64,
+    /// How many of `run` have an interrupted step that must not repeat, and would be parked again.
+    #[serde(skip)]
+    pub(in crate::operator) parked_again: u64,
+}
+
+/// Returns how many of [`Preview::run`] would stop at an interrupted step that must not repeat.
+#[must_use]
+pub const fn parked_again(preview: &Preview) -> u64 {
+    preview.parked_again
 }
 
 /// What a redrive does with one dead letter.
@@ -405,8 +415,12 @@ impl Operator {
                 }
                 let records =
                     self.records(batch.iter().map(|dead_letter| &dead_letter.key).collect()).await?;
+                let mut parked = Vec::new();
                 for (dead_letter, record) in batch.iter().zip(records) {
                     let decision = dead_letter.decide_among_others(self, record.as_ref()).await?;
+                    if matches!(decision, RedriveDecision::Run(_)) && record.as_ref().is_some_and(is_parked) {
+                        parked.push(self.has_unknown_effect(&dead_letter.key));
+                    }
                     *match decision {
                         RedriveDecision::IdReused => &mut preview.id_reused,
                         RedriveDecision::Run(_) if record.is_some() => &mut preview.run,
@@ -415,9 +429,14 @@ impl Operator {
                         RedriveDecision::Refused => &mut preview.refused,
                     } += 1;
                 }
+                preview.parked_again += join_calls(parked).await?.into_iter().map(u64::from).sum::<u64>();
                 self.report_progress(Task::Checking, checked, selection.len() as u64);
             }
         }
         Ok(preview)
     }
+}
+
+fn is_parked(record: &Record) -> bool {
+    matches!(record.phase, Phase::Failed(Failed { reason: FailReason::Parked(_), .. }))
 }

@@ -10,7 +10,7 @@ const MAX_HEX_BYTES: usize = 16 * 1024;
 /// Deeper levels of JSON are not indented any further.
 const MAX_INDENT: usize = 32;
 
-/// Renders the payload in the `requested` view, or else in the view that suits it. `params` selects its dead letter.
+/// Renders the payload in the `requested` view, or else in the view that suits it. `params` selects its message.
 pub(super) fn viewer(payload: &[u8], requested: Option<&str>, params: &Params) -> Markup {
     let json = str::from_utf8(payload).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
     let (view, (content, is_complete)) = match (requested, json) {
