@@ -19,10 +19,10 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
-use einmal::{Backoff, SledConfig, SledStore};
+use einmal::{Backoff, SledConfig, SledStore, Steps};
 use einmal_http::{
-    Accept, Accepting, Cancelled, DoNotKeep, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, NoScope,
-    Operation, Progress, Respond, ResponsePolicy, Writes,
+    Accept, Accepting, Cancelled, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, NoScope, Progress,
+    Respond, Writes,
 };
 use einmal_redis::{Placement, RedisConfig, RedisStore};
 use serde_json::json;
@@ -34,23 +34,29 @@ const CALLER: &str = "x-caller";
 /// The sled tree in which payments are recorded.
 const PAYMENTS_TREE: &str = "payments";
 
+/// Simulates a slow call to a bank that takes an idempotency key, and returns the payment's reference.
+async fn call_bank(key: &str) -> std::io::Result<String> {
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    Ok(key.to_owned())
+}
+
 /// Makes a payment, which must not happen twice.
 async fn pay(
     State(paid): State<Arc<AtomicU64>>,
-    Extension(operation): Extension<Operation>,
+    Extension(steps): Extension<Steps>,
     inbox: Option<Extension<Inbox<SledStore>>>,
     order: String,
-) -> Result<(StatusCode, [(header::HeaderName, String); 1], String), (Extension<DoNotKeep>, StatusCode)> {
-    // This failure is not stored, so the next request with the same key tries again.
-    let failed = || (Extension(DoNotKeep), StatusCode::SERVICE_UNAVAILABLE);
-    // Simulate a slow call to the bank. After an interruption here, the call is repeated with the same downstream
-    // key.
-    let key = operation.downstream_key("bank", 32).map_err(|_| failed())?;
-    tokio::time::sleep(Duration::from_secs(3)).await;
+) -> Result<(StatusCode, [(header::HeaderName, String); 1], String), StatusCode> {
+    // A 503 is not stored, so a retry can record a payment that the bank has already made. With
+    // `ResponsePolicy::Everything`, every retry would get the 503 instead.
+    let failed = StatusCode::SERVICE_UNAVAILABLE;
+    // A retry skips a finished step, and repeats an interrupted one with the same key. For a bank that takes no key,
+    // use `run_at_most_once`.
+    let key = steps.run("bank", async |step| call_bank(step.key()).await).await.map_err(|_| failed)?;
     // This record and the response are committed in one transaction.
     let number = paid.fetch_add(1, Ordering::Relaxed) + 1;
     let line = format!("{number} {key} {order}");
-    record_in_inbox(inbox, PAYMENTS_TREE, &line).await.map_err(|_| failed())?;
+    record_in_inbox(inbox, PAYMENTS_TREE, &line).await.map_err(|_| failed)?;
     println!("paid {order:?} as number {number} under {key}");
     Ok((StatusCode::CREATED, [(header::LOCATION, format!("/payments/{key}"))], format!("payment {number}\n")))
 }
@@ -70,7 +76,7 @@ async fn pay_out(
         }
     }
     if record_in_inbox(inbox, "payouts", &order).await.is_err() {
-        return (Extension(DoNotKeep), StatusCode::SERVICE_UNAVAILABLE).into_response();
+        return StatusCode::SERVICE_UNAVAILABLE.into_response();
     }
     println!("paid out {order:?}");
     (StatusCode::CREATED, format!("paid out {order}\n")).into_response()
@@ -121,8 +127,6 @@ async fn serve(builder: IdempotencyLayerBuilder, port: u16, paid: u64) -> Result
                 request.headers.get(CALLER).and_then(|caller| caller.to_str().ok()).map(str::to_owned);
             async move { caller.ok_or(NoScope::Unauthorized) }
         })
-        // Store every response, including 5xx, because money may already have moved.
-        .responses(ResponsePolicy::Everything)
         .build()?;
     let payouts = Router::new().route("/payouts", post(pay_out));
     let accept = Accept::new("payouts", format!("http://{address}/operations"))

@@ -51,10 +51,10 @@
 //! # When a handler runs again
 //!
 //! If the [response policy](ResponsePolicy) does not select a response for storage, the key is released. By default
-//! 5xx responses are not selected, so a handler that fails after its effect runs again. For payments, use
-//! [`ResponsePolicy::Everything`]. A handler also runs again if its process dies. The effect then happens once only
-//! if the callee deduplicates by [`Operation::downstream_key`], or if the effect is a write to the layer's own store.
-//! To let a retry skip the calls that have finished, use the request's [`Steps`](einmal::Steps) extension.
+//! 5xx responses are not selected, so a handler that fails after its effect runs again. A handler also runs again if
+//! its process dies. The effect then happens once only if the callee deduplicates by [`Operation::downstream_key`],
+//! or if the effect is a write to the layer's own store. To let a retry skip the calls that have finished, use the
+//! request's [`Steps`](einmal::Steps) extension. [`ResponsePolicy`] explains what to do for payments.
 //!
 //! # Effects that happen exactly once
 //!

@@ -21,12 +21,16 @@ use crate::writes::Writes;
 /// 1xx responses are never stored. Whether a stored error response commits the handler's writes is a
 /// [separate setting](crate::IdempotencyLayerBuilder::on_error_response).
 ///
+/// For payments, keep the default policy, so that a retry can finish a request that failed after its charge. If the
+/// provider takes an idempotency key, charge in a [step](einmal::Steps) and pass the step's key. Otherwise use
+/// [`Steps::run_at_most_once`](einmal::Steps::run_at_most_once).
+///
 /// ```
 /// use einmal_http::{IdempotencyLayer, ResponsePolicy};
 ///
 /// # let store = einmal::MemoryStore::default();
-/// // A 500 may follow a successful charge, so replay it instead of charging again.
-/// let layer = IdempotencyLayer::builder(store).unscoped().responses(ResponsePolicy::Everything).build()?;
+/// // A client may correct a refused request, and send it again with the same key.
+/// let layer = IdempotencyLayer::builder(store).unscoped().responses(ResponsePolicy::SuccessOnly).build()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Default)]
@@ -35,15 +39,19 @@ pub enum ResponsePolicy {
     /// Stores 2xx, 3xx, and the 4xx responses that a retry would get again. Does not store 401, 403, 408, 409, 421,
     /// 423, 425, 429 or any 5xx. This is the default.
     ///
-    /// A handler that returns 5xx after its effect **runs again**. If that would cost money, use
-    /// [`Everything`](ResponsePolicy::Everything).
+    /// A handler that returns 5xx after its effect **runs again**. To keep the effect from repeating, run it in a
+    /// [step](einmal::Steps).
     #[default]
     Deterministic,
-    /// Stores every response, including 5xx. Add [`DoNotKeep`] to a response that means "nothing was done, try
-    /// again".
+    /// Stores every response, including 5xx.
+    ///
+    /// **A stored 500 can never be retried** with its key. If the handler charged a card and then failed to write
+    /// the order, every retry gets the 500, and the order is never written. Add [`DoNotKeep`] to a response that
+    /// the client should retry.
     Everything,
     /// Follows Stripe's v1 API. Stores every result of executing the request, including 500, but not 400, 401, 403,
-    /// 409 or 429, which refuse it before execution.
+    /// 409 or 429, which refuse it before execution. As with [`Everything`](ResponsePolicy::Everything), a stored 500
+    /// can never be retried.
     Stripe,
     /// Stores only 2xx responses.
     SuccessOnly,
