@@ -1,4 +1,5 @@
-//! What the acceptance tests of the recipes share: a database, a provider's server, and a check of the log.
+//! What the acceptance tests of the recipes share: a database, a provider's server, Stripe's webhooks,
+//! and a check of the log.
 
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "tests report failures by panicking")]
 
@@ -7,7 +8,10 @@ use std::net::SocketAddr;
 use einmal_services::proxy::Proxy;
 use einmal_services::{Service, Url, address_or_skip};
 use einmal_test_support::example::Worker;
+use einmal_test_support::http::{Reply, post, send};
+use hmac::{Hmac, KeyInit, Mac};
 use sqlx::{Executor, PgPool};
+use tokio::task::JoinHandle;
 
 /// A database of its own on the shared PostgreSQL server.
 #[derive(Debug)]
@@ -57,12 +61,26 @@ pub async fn serve(routes: axum::Router) -> SocketAddr {
     address
 }
 
+/// Signs `event` as Stripe does, and posts it to `/stripe`.
+#[must_use]
+pub fn send_stripe_event(address: SocketAddr, event: String, secret: &str) -> JoinHandle<Reply> {
+    let time = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let mut mac = Hmac::<sha2::Sha256>::new_from_slice(secret.as_bytes()).unwrap();
+    mac.update(format!("{time}.{event}").as_bytes());
+    let signature: String = mac.finalize().into_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut request = post("/stripe", "unused", event);
+    request.headers_mut().insert("stripe-signature", format!("t={time},v1={signature}").parse().unwrap());
+    send(address, request)
+}
+
 /// Asserts that `program` has logged something, but no warning and no error.
 #[track_caller]
 pub fn assert_no_warnings(program: &Worker) {
     let log = program.log.lock().unwrap().clone();
     assert!(log.contains("INFO"), "the program does not log to its standard error");
-    let warnings: Vec<_> =
-        log.lines().filter(|line| line.contains("WARN") || line.contains("ERROR")).collect();
+    let is_warning = |line: &&str| line.contains("WARN") || line.contains("ERROR");
+    // sqlx warns of a statement or a connection that is slow, which depends only on the load of the test's host.
+    let is_slow = |line: &&str| line.contains("sqlx::") && line.contains("slow");
+    let warnings: Vec<_> = log.lines().filter(is_warning).filter(|line| !is_slow(line)).collect();
     assert!(warnings.is_empty(), "{warnings:#?}");
 }

@@ -3,8 +3,8 @@
 use std::net::{SocketAddr, TcpStream};
 
 use einmal_test_support::example::{Worker, program};
-use einmal_test_support::http::{Reply, post, send};
-use hmac::{Hmac, KeyInit, Mac};
+use einmal_test_support::http::Reply;
+use example_support::send_stripe_event;
 use serde_json::json;
 use tokio::task::JoinHandle;
 
@@ -21,12 +21,7 @@ pub(crate) fn start(path: &str, variable: &str, value: &str) -> (Worker, SocketA
 /// Sends the event of a payment of 100 cents by the customer `ada`.
 pub(crate) fn send_payment(address: SocketAddr, number: usize, secret: &str) -> JoinHandle<Reply> {
     let payment = json!({ "id": format!("pi_{number}"), "customer": "ada", "amount": 100 });
-    let (id, time) = (format!("evt_{number}"), std::time::UNIX_EPOCH.elapsed().unwrap().as_secs());
+    let id = format!("evt_{number}");
     let event = json!({ "id": id, "type": "payment_intent.succeeded", "data": { "object": payment } });
-    let mut mac = Hmac::<sha2::Sha256>::new_from_slice(secret.as_bytes()).unwrap();
-    mac.update(format!("{time}.{event}").as_bytes());
-    let signature: String = mac.finalize().into_bytes().iter().map(|byte| format!("{byte:02x}")).collect();
-    let mut request = post("/stripe", "unused", event.to_string());
-    request.headers_mut().insert("stripe-signature", format!("t={time},v1={signature}").parse().unwrap());
-    send(address, request)
+    send_stripe_event(address, event.to_string(), secret)
 }
