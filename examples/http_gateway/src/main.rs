@@ -1,3 +1,136 @@
-//! To be written.
+//! Forwards readings from MQTT and `POST /readings` to an HTTP endpoint that is often down, on a device with 256 MB
+//! of memory and an SD card.
+//!
+//! - The inputs share a scope, so a reading that arrives on both has one ID at the endpoint. Order holds for each
+//!   sensor among the readings that the same input stored first.
+//! - The `Destination` is our own, because a webhook destination retries a 400 for three days, which blocks the sensor.
+//!   Here, a refused reading is dead-lettered, and an outage dead-letters nothing.
+//! - sled's memory grows with its IDs: 256 MB hold two million (`docs/reference/sizing.md`). Ten readings a second for
+//!   one day of retention are 864,000, which leaves memory for a backlog. At twice the rate, halve the retention.
+//! - `commit_interval` cuts the writes at that rate from 13 GB a day to 3 GB (`write_bytes` over 90 seconds, with ten
+//!   sensors). Each POST then waits up to a second.
+//!
+//! Set `MQTT_URL`, `UPLINK_URL`, a unique and permanent `DEVICE_NAME`, and `LISTEN` to an address on a trusted network,
+//! because the route has no authentication.
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! async-trait = "0.1"
+//! axum = "0.8"
+//! einmal-app = { path = "../einmal/app", features = ["http", "mqtt"] }
+//! reqwest = "0.13"
+//! serde = { version = "1", features = ["derive"] }
+//! serde_json = "1"
+//! tokio = { version = "1", features = ["macros", "rt"] }
+//! ```
 
-fn main() {}
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use axum::extract::{DefaultBodyLimit, State};
+use axum::http::StatusCode;
+use einmal_app::jobs::{Enqueued, JobError};
+use einmal_app::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
+use einmal_app::{Bytes, Consumer, Fingerprint, FingerprintPolicy, Job, Jobs, Json, Message, Mqtt, Policy};
+use einmal_app::{IdSource, Identify, Scope, Sender, Service, SledConfig, SledStore, handler};
+
+const MAX_READING_BYTES: usize = 16 << 10;
+
+#[derive(serde::Deserialize)]
+struct Reading {
+    /// Must be unique among all sensors, also after a sensor restarts.
+    id: String,
+    sensor: String,
+}
+
+/// Handles the readings of both inputs.
+async fn forward(Json(reading): Json<Reading>, payload: Bytes, out: Sender) -> Result<()> {
+    out.send(Message::to("uplink").in_order_of(&reading.sensor).payload(payload))?;
+    Ok(())
+}
+
+/// Responds with 202 once the reading is on disk. A sensor must wait for that before it posts its next reading.
+async fn accept(State(jobs): State<Jobs>, body: Bytes) -> StatusCode {
+    let Ok(reading) = serde_json::from_slice::<Reading>(&body) else { return StatusCode::BAD_REQUEST };
+    // Both inputs need the same kind of fingerprint, or a reused ID could pass for a duplicate.
+    let fingerprint = Fingerprint::canonical_json(Some(&body), &[]);
+    let job = Job::new(reading.id, body).ordering_key(reading.sensor).compared_by(Some(fingerprint));
+    // `Ok` alone does not mean that the reading is stored.
+    match jobs.enqueue(job).await {
+        Ok(Enqueued::New | Enqueued::Known(_)) => StatusCode::ACCEPTED,
+        Ok(Enqueued::Conflict) => StatusCode::CONFLICT,
+        Err(JobError::Id(_)) => StatusCode::BAD_REQUEST,
+        Ok(Enqueued::InProgress) | Err(_) => StatusCode::SERVICE_UNAVAILABLE,
+    }
+}
+
+struct Uplink {
+    client: reqwest::Client,
+    url: reqwest::Url,
+}
+
+#[async_trait::async_trait]
+impl Destination for Uplink {
+    fn policy(&self) -> DeliveryPolicy {
+        // The default of 1,024 concurrent requests would flood an endpoint that has just recovered.
+        DeliveryPolicy { at_once: 16, ..DeliveryPolicy::default() }
+    }
+
+    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
+        // After a crash or a timeout, a reading is sent again. The endpoint must deduplicate by this key.
+        let request = self.client.post(self.url.clone()).header("idempotency-key", message.id().to_string());
+        let request = request.header("content-type", "application/json");
+        let response = request.body(message.payload().cloned().unwrap_or_default()).send().await;
+        let response =
+            response.map_err(|error| Undelivered::down(anyhow::Error::new(error.without_url())))?;
+        match response.status().as_u16() {
+            200..=299 => Ok(()),
+            // The reading is at fault, so it is dead-lettered, and its sensor continues.
+            status @ (400 | 413 | 422) => Err(Undelivered::rejected(format!("status {status}"))),
+            // Even a 401 or 404 is no fault of the reading. `failed` would dead-letter it after five attempts.
+            status => Err(Undelivered::down(format!("status {status}"))),
+        }
+    }
+}
+
+fn variable(name: &str) -> Result<String> {
+    std::env::var(name).with_context(|| format!("set {name}"))
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    // sled needs a persistent volume, and serves one replica.
+    let config = SledConfig::builder("gateway-store").cache_bytes(2 << 20);
+    // This is the size of two million IDs. In a full store, a POST gets 503, and MQTT readings wait in the broker.
+    let config = config.max_bytes(1_500_000_000);
+    let store = SledStore::open(config.commit_interval(Duration::from_secs(1)).build()?).await?;
+    let policy = Policy::builder().retention(Duration::from_hours(24)).build()?;
+    // Gateways with the same scope would forward different readings under one ID.
+    let scope = variable("DEVICE_NAME")?;
+
+    // Both inputs must declare `shared_across_origins`, or Einmal warns that their IDs might collide.
+    let ids = Identify::new([IdSource::json_pointer("/id")]).strict_json().shared_across_origins();
+    // MQTT readings run in order within their topic, so give each sensor one topic.
+    let mqtt = Mqtt::from_env()?.subscribe("sensors/#", "gateway").scope(&scope).identify(ids);
+    let mqtt = mqtt.fingerprint(FingerprintPolicy::CanonicalJson { leave_out: Vec::new() });
+    let mqtt = mqtt.max_dead_letters(50).configure_client(|client| client.max_payload(MAX_READING_BYTES));
+
+    // Without `in_scope`, the queue has IDs of its own, and a reading on both inputs is sent twice.
+    let jobs = Jobs::builder(store.clone(), "http").shared_across_origins().build()?;
+    let jobs = jobs.in_scope(Scope::new(scope)?);
+    let routes = axum::Router::new().route("/readings", axum::routing::post(accept));
+    let routes = routes.layer(DefaultBodyLimit::max(MAX_READING_BYTES)).with_state(jobs.clone());
+
+    // A followed redirect can turn the POST into a GET, whose 200 would lose the reading.
+    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build()?;
+    let url = variable("UPLINK_URL")?.parse().context("UPLINK_URL is invalid")?;
+
+    Service::builder(store)
+        .consume(mqtt.policy(policy), handler(forward))
+        .consume(Consumer::jobs(&jobs).policy(policy), handler(forward))
+        .destination("uplink", Uplink { client, url })
+        .serve(variable("LISTEN")?, routes)
+        .run()
+        .await
+}
