@@ -1,3 +1,102 @@
-//! To be written.
+//! Applies each order's events from another team's RabbitMQ queue to PostgreSQL, once and in order.
+//!
+//! - The events have no message ID, so `order_id` and `version` form one.
+//! - The routing key does not name the order, so a format supplies the ordering key.
+//! - `dead_letter_holds_key` makes an order wait for its dead letter. Fix the cause and run `einmal redrive`, or skip
+//!   the event with `einmal archive`. Other orders continue. An event without `order_id` or `version` holds nothing.
+//! - The queue has no single active consumer, so two processes would share an order's events. **Run one replica, and
+//!   stop it before its replacement starts**: on Kubernetes, set `strategy: {type: Recreate}`. Events wait in the queue
+//!   meanwhile. If a host dies, first wait until the broker lists no consumer.
+//! - An event that was overtaken anyway is dead-lettered, so that you notice. Repair its order, and archive the event.
+//!
+//! Set `AMQP_URL`, `DATABASE_URL` and optionally `QUEUE`.
+//!
+//! ```toml
+//! [dependencies]
+//! anyhow = "1"
+//! einmal-app = { path = "../einmal/app", features = ["amqp", "sqlx"] }
+//! serde = { version = "1", features = ["derive"] }
+//! serde_json = "1"
+//! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! ```
 
-fn main() {}
+use std::error::Error;
+
+use einmal_app::amqp::Queues;
+use einmal_app::format::{self, Event};
+use einmal_app::{DurableRetries, Failure, HandlerError, Json, RabbitMq, Service, handler, store};
+use sqlx::{PgPool, PgTransaction};
+
+const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS public.orders (
+        order_id bigint PRIMARY KEY, version bigint NOT NULL,
+        status text NOT NULL CONSTRAINT known_status CHECK (status IN ('placed', 'paid', 'shipped')));
+    CREATE TABLE IF NOT EXISTS public.order_history (
+        position bigserial, order_id bigint, version bigint, status text NOT NULL,
+        PRIMARY KEY (order_id, version))";
+
+#[derive(serde::Deserialize)]
+struct OrderEvent {
+    order_id: i64,
+    version: i64,
+    status: String,
+}
+
+// The format reads only this field, so that an event with another broken field still holds its order.
+#[derive(serde::Deserialize)]
+struct OrderKey {
+    order_id: i64,
+}
+
+// Write through `tx`, not the pool: only `tx` is committed together with the message's ID.
+async fn apply(Json(event): Json<OrderEvent>, tx: &mut PgTransaction<'static>) -> anyhow::Result<()> {
+    let record = "INSERT INTO public.order_history (order_id, version, status) VALUES ($1, $2, $3)
+                  ON CONFLICT DO NOTHING";
+    let record = sqlx::query(record).bind(event.order_id).bind(event.version).bind(&event.status);
+    // A duplicate gets here once its ID has expired, and must not be mistaken for an overtaken event.
+    if record.execute(&mut **tx).await?.rows_affected() == 0 {
+        return Ok(());
+    }
+
+    // Einmal keeps the order of arrival, and does not sort by `version`.
+    let update = "INSERT INTO public.orders VALUES ($1, $2, $3) ON CONFLICT (order_id)
+                  DO UPDATE SET version = $2, status = $3 WHERE orders.version < $2";
+    let update = sqlx::query(update).bind(event.order_id).bind(event.version).bind(&event.status);
+    if update.execute(&mut **tx).await?.rows_affected() == 0 {
+        anyhow::bail!(HandlerError::from(Failure::reject("a later version was applied first")));
+    }
+    Ok(())
+}
+
+// Without this, data that no retry can fix would be retried for 18 hours before it became a dead letter.
+fn reject_bad_data(error: &(dyn Error + 'static)) -> Option<Failure> {
+    let code = error.downcast_ref::<sqlx::Error>()?.as_database_error()?.code()?;
+    // SQLSTATE class 22 is an invalid value. The other codes are violations of NOT NULL, UNIQUE and CHECK.
+    let is_bad = code.starts_with("22") || matches!(&*code, "23502" | "23505" | "23514");
+    is_bad.then(|| Failure::reject("the database refuses this data"))
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
+    sqlx::raw_sql(SCHEMA).execute(&pool).await?;
+
+    let by_order = format::from_fn(|payload| {
+        let key: OrderKey = serde_json::from_slice(payload)?;
+        Ok(Event::new(payload.clone()).with_ordering_key(key.order_id.to_string()))
+    });
+    let queue = std::env::var("QUEUE").unwrap_or_else(|_| "order-events".into());
+    let events = RabbitMq::from_env()?
+        .subscribe(&queue, "orders")
+        // `declare()` would fail on the other team's queue. This creates only the DLQ and the delay queues.
+        .declare_as(Queues::quorum().only_beside())
+        // `order_id` alone would make an order's second event a conflict with its first.
+        .id_from_fields(["/order_id", "/version"])
+        // The format only supplies the key. Without `order_by_key()`, the events run in any order.
+        .format(by_order)
+        .order_by_key()
+        .durable_retries(DurableRetries::default().dead_letter_holds_key(true));
+    let handler = handler(apply).classify(reject_bad_data);
+    Service::builder(store::inbox(pool).await?).consume(events, handler).run().await
+}

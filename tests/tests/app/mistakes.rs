@@ -134,6 +134,7 @@ async fn replicas(site: &mut Site) {
 async fn ordered_replicas(site: &mut Site) {
     let (mut first, second) = (site.start(&[OrderAll]), site.start(&[OrderAll]));
     first.outlast_rollout();
+    first.until("run one replica and stop it before its replacement starts");
     first.until("x-single-active-consumer");
     first.until_issues(1);
     second.stop_with(&[]);
