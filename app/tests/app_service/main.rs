@@ -27,6 +27,7 @@ mod poisoned;
 mod pool;
 mod rollout;
 mod settings;
+mod skip_rate;
 mod steps;
 mod traces;
 mod unusable;
