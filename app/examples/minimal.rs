@@ -22,7 +22,7 @@ async fn main() -> anyhow::Result<()> {
     // sled needs a persistent volume, and serves one replica.
     Service::builder(store::sled("ledger-store").await?)
         .consume(broker.subscribe("payments", "ledger").id_at("/id").order_by_key(), handler(record))
-        // The name belongs to the whole store, which other services may share, so name it after its target.
+        // Publishes each `Message::to("receipts")` once its transaction has committed.
         .destination("receipts", broker.destination("receipts")?)
         .serve_ops("0.0.0.0:9464")
         .run()

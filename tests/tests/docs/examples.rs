@@ -54,6 +54,10 @@ fn examples() -> Vec<Example> {
     all
 }
 
+fn is_recipe(folder: &str) -> bool {
+    root().join("examples").join(folder).join("acceptance.rs").exists()
+}
+
 /// Returns the keys and values of a TOML table whose entries are on one line each.
 fn table<'a>(toml: &'a str, heading: &str) -> BTreeMap<&'a str, &'a str> {
     let lines =
@@ -98,13 +102,28 @@ fn each_example_is_a_short_program_with_a_command_in_the_index() {
     for Example { folder, manifest, code, .. } in examples() {
         let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
         let has_entry_point = code.contains("Service::builder(") || code.contains("Idempotent::scoped(");
-        assert!(has_entry_point && lines.count() <= 75, "{folder}");
+        let max_lines = if is_recipe(&folder) { 170 } else { 75 };
+        assert!(has_entry_point && lines.count() <= max_lines, "{folder}");
         let link = format!("({folder}/src/main.rs)");
         let command = format!("`cargo run -p {}`", first_string(table(&manifest, "[package]")["name"]));
         assert!(
             index.lines().any(|row| row.contains(&link) && row.contains(&command)),
             "the index lacks {command}"
         );
+    }
+}
+
+#[test]
+fn readme_and_manual_lead_to_each_recipe() {
+    let recipes: Vec<_> = examples().into_iter().filter(|example| is_recipe(&example.folder)).collect();
+    assert!(recipes.len() >= 6);
+    for page in ["README.md", "docs/README.md"] {
+        let text = read(&root().join(page));
+        let table =
+            text.split("\n## ").find(|section| section.starts_with("What do you want to do?")).unwrap();
+        for Example { folder, .. } in &recipes {
+            assert!(table.contains(&format!("examples/{folder}/src/main.rs)")), "{page} lacks {folder}");
+        }
     }
 }
 

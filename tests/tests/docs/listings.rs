@@ -29,10 +29,13 @@ fn guides_show_the_tested_code() {
 }
 
 #[test]
-fn stock_recipe_has_the_tested_function_for_bad_data() {
+fn recipes_have_the_tested_function_for_bad_data() {
     let source = code("tests/clients/tests/clients/inbox/bad_data.rs");
     let function = &source[source.find("fn ").unwrap()..];
-    assert!(code("examples/stock_table/src/main.rs").contains(function), "the recipe lacks:\n{function}");
+    for recipe in ["foreign_queue", "fulfil_order", "stock_table"] {
+        let program = code(&format!("examples/{recipe}/src/main.rs"));
+        assert!(program.contains(function), "{recipe} lacks:\n{function}");
+    }
 }
 
 #[test]
