@@ -12,8 +12,9 @@ const MAX_START_DELAY: Duration = Duration::from_millis(100);
 
 /// The maximum rate at which [one worker](crate::worker::WorkerBuilder::rate_limit) passes messages to its handler.
 ///
-/// Retries count against the limit. Duplicates don't, nor do the messages that a router skips. A batch counts as its size: it starts as a whole, and the
-/// next one waits accordingly. A message waits before it is claimed, so the wait is not part of its time limit.
+/// Retries count against the limit. Duplicates don't, nor do the messages that a router skips. A batch counts as its
+/// size: it starts as a whole, and the next one waits accordingly. A message waits before it is claimed, so the wait is
+/// not part of its time limit.
 ///
 /// A RabbitMQ consumer holds its prefetched messages, so the broker's consumer timeout (30 minutes by default) applies.
 /// Choose a prefetch that your rate limit can process well within it, and keep a breaker's `max_open` below it.
