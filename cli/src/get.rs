@@ -88,8 +88,9 @@ impl Search {
 
 pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
     let scope = args.id.as_ref().map(|_| filter::scope(&args.first)).transpose()?;
-    let logged_keys =
-        if scope.is_none() { log_form::keys(&args.first.to_string_lossy()) } else { Vec::new() };
+    let text = args.first.to_string_lossy();
+    let logged_keys = if scope.is_none() { log_form::keys(&text) } else { Vec::new() };
+    let logged_id = log_form::id(&text).filter(|_| scope.is_none());
     // A scope and an ID together can be too long for an ID.
     let id = match (filter::id(args.id.as_ref().unwrap_or(&args.first)), logged_keys.first()) {
         (Err(_), Some(key)) => key.id().clone(),
@@ -101,11 +102,12 @@ pub(crate) async fn run(global: &GlobalArgs, args: &GetArgs) -> Result<Exit> {
         }
         let operator = store.operator.snapshot();
         let mut search = search(&operator, scope.as_ref(), &id, args.all_scopes).await?;
-        for key in &logged_keys {
+        let keys = logged_keys.iter().map(|key| (Some(key.scope()), key.id()));
+        for (scope, id) in keys.chain(logged_id.iter().map(|id| (None, id))) {
             if search.has_match() {
                 break;
             }
-            let logged = self::search(&operator, Some(key.scope()), key.id(), args.all_scopes).await?;
+            let logged = self::search(&operator, scope, id, args.all_scopes).await?;
             if logged.has_match() {
                 search = logged;
             } else {

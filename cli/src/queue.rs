@@ -29,7 +29,7 @@ pub(crate) enum Command {
         /// A consumer's scope, jobs:NAME, or an outbox destination. The default is all queues.
         queue: Option<String>,
     },
-    /// Cancel a job or an outbox message.
+    /// Cancel a job or an outbox message. This destroys an accepted webhook or an MQTT message.
     Cancel(EntryArgs),
     /// Make scheduled or retrying messages and jobs due now.
     #[command(visible_alias = "retry-now", alias = "retry")]
@@ -326,7 +326,13 @@ async fn change(
         )?;
     }
     match change {
-        EntryChange::NotFound => explain_no_match(store, queue).await?,
+        EntryChange::NotFound => {
+            explain_no_match(store, queue).await?;
+            errln!(
+                "It may have ended, or be a dead letter. To find it:\n  einmal get {}",
+                text::shell_word(id)
+            );
+        }
         EntryChange::Refused(reason) => errln!("Nothing was changed: {reason}."),
         _ if global.json => {}
         EntryChange::Requested if entry.is_some_and(|entry| entry.key.is_none()) => {
@@ -360,6 +366,9 @@ const fn effect(entry: &QueueEntry, action: Action, is_for_destination: bool) ->
             "It does not run, and becomes a dead letter when the earlier messages of its key have ended."
         }
         (Action::DeadLetter, _) => RetryAction::DeadLetter.effect(),
+        (Action::RunNow, _) if entry.held_by.is_some() => {
+            "It can't run before the earlier messages of its key."
+        }
         (Action::RunNow, _) => "It skips the rest of its delay.",
         (Action::Cancel, EntryState::Running) if entry.key.is_some() => {
             "Its handler is asked to stop, and may still complete the job."

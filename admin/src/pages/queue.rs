@@ -105,8 +105,7 @@ pub(crate) fn buttons(query: &Params, entry: &QueueEntry) -> Markup {
     let params = query.only(&PARAMS).with("entry", &entry.handle);
     html! {
         @if entry.can_run_now { a.button href=(params.link("run-now")) { "Run now…" } " " }
-        // For an outbox message, both actions are the same.
-        @if entry.can_dead_letter && entry.key.is_some() { a.button href=(params.link("dead-letter")) { "Dead-letter…" } " " }
+        @if entry.can_dead_letter { a.button href=(params.link("dead-letter")) { "Dead-letter…" } " " }
         @if entry.can_cancel { a.button href=(params.link("cancel")) { "Cancel…" } }
     }
 }

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal};
 
 use anyhow::Result;
-use einmal::operator::{DeadLetterInfo, Filter, Task, error_chain, error_heading};
+use einmal::operator::{DeadLetterInfo, DeadLetterKind, Filter, Task, error_chain, error_heading};
 use serde::Serialize;
 
 use super::DeadLettersArgs;
@@ -22,10 +22,12 @@ const HEADINGS: [&str; 8] =
     ["DEAD LETTER", "SCOPE", "ID", "REASON", "FAILED", "REDRIVES", "ARCHIVED", "ERROR"];
 
 fn cells(dead_letter: &DeadLetterInfo) -> [String; 8] {
+    // An outbox message has no key, and its dead letter has the message's ID.
+    let sent_id = if dead_letter.kind == DeadLetterKind::Sent { dead_letter.id.as_str() } else { "" };
     [
         short_id(&dead_letter.id),
         &dead_letter.scope,
-        dead_letter.key.as_ref().map_or("", |key| key.id().as_str()),
+        dead_letter.key.as_ref().map_or(sent_id, |key| key.id().as_str()),
         &dead_letter.reason,
         &local_time(dead_letter.at),
         &text::blank_if_zero(dead_letter.redrives),

@@ -1,4 +1,5 @@
-//! Reads a key as a log line shows it: `key="SCOPE/ID"`, with or without the name and the quotes.
+//! Reads a message's name as a log line shows it: `key="SCOPE/ID"`, with or without the name and the quotes, or a
+//! relay's `id=UUID`.
 
 use einmal::{DedupKey, MessageId, Scope};
 
@@ -16,6 +17,10 @@ pub(super) fn keys(text: &str) -> Vec<DedupKey> {
     let mut spellings = vec![text.to_owned(), once, twice];
     spellings.dedup();
     spellings.iter().flat_map(|spelling| splits(spelling)).collect()
+}
+
+pub(super) fn id(text: &str) -> Option<MessageId> {
+    MessageId::new(text.trim().strip_prefix("id=")?).ok()
 }
 
 fn splits(text: &str) -> impl Iterator<Item = DedupKey> {

@@ -63,7 +63,7 @@ pub struct DeadLetterInfo {
     pub position: Option<String>,
     /// When it was first claimed.
     pub first_at: Option<Timestamp>,
-    /// When it was dead-lettered.
+    /// When it was dead-lettered. For an outbox message, the store has only the time at which it was first due.
     pub at: Timestamp,
     /// Whether it is in the archive.
     pub is_archived: bool,

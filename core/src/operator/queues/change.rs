@@ -249,7 +249,7 @@ impl Operator {
     ) -> Result<()> {
         let kind = if stored.key.is_some() && !is_consumer_queue(queue) { "job" } else { "message" };
         let what = format!("{kind} {:?} in the queue {:?}", stored.id(), queue.as_str());
-        self.record(actor, action, what, stored.key.as_ref()).await
+        self.record(actor, action, what, stored.lookup_key(queue).as_ref()).await
     }
 
     async fn amend_entry(

@@ -33,6 +33,6 @@ pub async fn reveal_entry(
     }
     split::load(&operator.store, queue.as_str(), &mut delivery).await?;
     let what = format!("payload of {:?} in the queue {:?}", stored.id(), queue.as_str());
-    operator.record(actor, action, what, stored.key.as_ref()).await?;
+    operator.record(actor, action, what, stored.lookup_key(&queue).as_ref()).await?;
     Ok(Some(delivery))
 }

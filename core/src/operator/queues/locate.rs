@@ -104,7 +104,7 @@ fn may_hold_sent(queue: &QueueName, scope: Option<&Scope>, id: &MessageId) -> bo
 
 impl StoredEntry {
     /// Returns the key by which an operator asks for the entry.
-    fn lookup_key(&self, queue: &QueueName) -> Option<DedupKey> {
+    pub(super) fn lookup_key(&self, queue: &QueueName) -> Option<DedupKey> {
         self.key.clone().or_else(|| key_in_queue(queue, &self.listed))
     }
 }

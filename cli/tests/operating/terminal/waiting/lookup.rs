@@ -23,12 +23,18 @@ fn get_finds_an_outbox_message_and_its_dead_letter_by_the_id_in_the_log() {
     until("the dead letter", || site.dead_letters(Kind::Outbox).len() == 1);
     for (error, state) in [("out of stock", "next attempt"), ("no such article", "dead letter")] {
         let id = logged_field(&site, &[error], "id").replace("id=", "");
-        for line in [format!("get {id}"), format!("get warehouse {id}")] {
+        for line in [format!("get {id}"), format!("get id={id}"), format!("get warehouse {id}")] {
             let printed = site.expect_exit(0, &line);
             assert_contains(&printed, &[&id, "warehouse", error, state]);
             assert!(!printed.contains("never delivered") && !printed.contains("no record"), "{printed}");
         }
     }
+
+    let id = logged_field(&site, &["out of stock"], "id").replace("id=", "");
+    site.expect_exit(0, &format!("get --payload {id} --why inspected"));
+    site.expect_exit(0, &format!("queue dead-letter warehouse {id} --yes --why skipped"));
+    assert_contains(&site.expect_exit(0, &format!("get {id}")), &["Audit log", "inspected", "skipped"]);
+    assert_contains(&site.expect_exit(0, "dead-letters --list"), &[&id]);
 }
 
 #[test]
