@@ -105,6 +105,10 @@ struct Rig {
     database: Database,
     users: usize,
     events: usize,
+    /// The partition that the first replica reads.
+    first_partition: usize,
+    /// Whether all events go to that partition.
+    uses_only_first: bool,
     _properties: NamedTempFile,
 }
 
@@ -133,14 +137,25 @@ impl Rig {
             )
         };
         let replicas = (0..REPLICAS).map(spawn).collect();
-        let mut rig =
-            Self { replicas, provider, topic, database, users: 0, events: 0, _properties: properties };
+        let mut rig = Self {
+            replicas,
+            provider,
+            topic,
+            database,
+            users: 0,
+            events: 0,
+            first_partition: 0,
+            uses_only_first: false,
+            _properties: properties,
+        };
         until_async("a mail from each replica", TIMEOUT, async || {
             let users = rig.sign_up(REPLICAS, 0);
             rig.settle().await;
             rig.provider.mails_by_replica(users.start) == [1; REPLICAS]
         })
         .await;
+        let last = rig.provider.mails().into_iter().rfind(|mail| mail.replica == 0).unwrap();
+        rig.first_partition = (0..rig.users).find(|user| address(*user) == last.to).unwrap() % REPLICAS;
         Some(rig)
     }
 
@@ -150,8 +165,9 @@ impl Rig {
             events.into_iter().map(|(user, payload)| (user, user.to_string(), payload)).collect();
         let mut records = Vec::new();
         for (user, key, payload) in &events {
+            let partition = if self.uses_only_first { self.first_partition } else { user % REPLICAS };
             records.push(CustomRecord {
-                partition: i32::try_from(user % REPLICAS).unwrap(),
+                partition: i32::try_from(partition).unwrap(),
                 key: Some(key.as_bytes()),
                 payload: Some(payload.as_bytes()),
                 ..CustomRecord::default()
@@ -245,10 +261,10 @@ async fn nobody_gets_two_mails_after_duplicates_an_outage_and_a_kill() {
 
     // The first replica is killed with as many calls in flight as it will start.
     provider.mode.send_replace(Mode::HangingForFirst);
-    let users = rig.sign_up(4 * REPLICAS, 0);
+    rig.uses_only_first = true;
+    let users = rig.sign_up(2 * CONCURRENCY, 0);
     until("the first replica's calls to hang", TIMEOUT, || {
-        let [first, second, third] = provider.mails_by_replica(users.start);
-        first >= CONCURRENCY && second + third >= 8
+        provider.mails_by_replica(users.start)[0] >= CONCURRENCY
     })
     .await;
     drop(rig.replicas.remove(0));

@@ -52,6 +52,9 @@ async fn charge(
     if card.starts_with("declined") {
         return Err(StatusCode::PAYMENT_REQUIRED);
     }
+    if card.starts_with("unknown") {
+        return Err(StatusCode::BAD_REQUEST);
+    }
     let charge = (card.to_owned(), body["cents"].as_i64().unwrap());
     provider.charges.lock().unwrap().insert(id.clone(), charge);
     let is_first = provider.calls(card) == 1;
@@ -208,9 +211,11 @@ async fn duplicates_are_replayed_and_bad_requests_charge_nothing() {
     }
     assert_eq!(shop.provider.calls("good"), count);
 
-    assert_eq!(shop.status(0, &order("declined")).await, 402);
-    let replay = shop.send(1, &order("declined")).await.unwrap();
-    assert_eq!((replay.status, replay.is_replayed, shop.provider.calls("declined")), (402, true, 1));
+    for card in ["declined", "unknown"] {
+        assert_eq!(shop.status(0, &order(card)).await, 402);
+        let replay = shop.send(1, &order(card)).await.unwrap();
+        assert_eq!((replay.status, replay.is_replayed, shop.provider.calls(card)), (402, true, 1));
+    }
 
     // Another customer's request is another order, even with the same key and body.
     let other = shop.send(0, &Request { token: "grace", ..order("good-0") }).await.unwrap();

@@ -84,13 +84,16 @@ async fn main() -> anyhow::Result<()> {
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
 
     let by_order = format::from_fn(|payload| {
-        let key: OrderKey = serde_json::from_slice(payload)?;
+        // serde's error can quote the payload, which must stay out of the log.
+        let key: OrderKey =
+            serde_json::from_slice(payload).map_err(|_| "the event has no integer order_id")?;
         Ok(Event::new(payload.clone()).with_ordering_key(key.order_id.to_string()))
     });
     let queue = std::env::var("QUEUE").unwrap_or_else(|_| "order-events".into());
     let events = RabbitMq::from_env()?
         .subscribe(&queue, "orders")
-        // `declare()` would fail on the other team's queue. This creates only the DLQ and the delay queues.
+        // `declare()` would fail on the other team's queue. This creates only the DLQ and the delay queues, so their
+        // queue can be of any type.
         .declare_as(Queues::quorum().only_beside())
         // `order_id` alone would make an order's second event a conflict with its first.
         .id_from_fields(["/order_id", "/version"])

@@ -26,12 +26,13 @@
 use std::error::Error;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use axum::routing::{get, post_service};
 use einmal_app::webhook::{Provider, WebhookReceiver};
 use einmal_app::{
     Consumer, Context, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, handler, store,
 };
+use reqwest::redirect::Policy;
 use serde::{Deserialize, Serialize};
 use sqlx::{PgPool, PgTransaction};
 use tokio::signal::{ctrl_c, unix};
@@ -95,7 +96,7 @@ async fn fulfil(
     if insert.execute(&mut **tx).await?.rows_affected() == 1 {
         let mail = Mail { to, text: format!("Thank you for your order {}.", session.id) };
         // Don't call `mails.enqueue`, which would store the job even if `tx` is rolled back.
-        out.send(mails.message(Job::json(session.id, &mail)?)?)?;
+        out.send(mails.message(Job::json(session.id, &mail)?).permanent()?)?;
     }
     Ok(())
 }
@@ -119,13 +120,12 @@ async fn send_mail(Json(mail): Json<Mail>, State(api): State<MailApi>, context: 
     // The key is derived from the job's ID, so it is the same on every attempt and every replica.
     let key = context.downstream_key("mail", 64)?;
     let request = api.client.post(api.url).bearer_auth(api.token).header("Idempotency-Key", key);
-    let response = request.json(&mail).send().await?;
+    let response = request.json(&mail).send().await.map_err(reqwest::Error::without_url)?;
+    let status = response.status();
+    let result =
+        if status.is_success() { Ok(()) } else { Err(anyhow!("the mail API responded with {status}")) };
     // Dead-letter only a mail that is itself invalid. A 401, 409 or 429 can succeed later.
-    if matches!(response.status().as_u16(), 400 | 422) {
-        response.error_for_status_ref().permanent()?;
-    }
-    response.error_for_status()?;
-    Ok(())
+    if matches!(status.as_u16(), 400 | 422) { Ok(result.permanent()?) } else { result }
 }
 
 fn var(name: &str) -> Result<String> {
@@ -138,8 +138,9 @@ async fn main() -> Result<()> {
     let mut terminate = unix::signal(unix::SignalKind::terminate())?;
     let pool = PgPool::connect(&var("DATABASE_URL")?).await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
-    // reqwest has no timeout by default, so a call could hang for the handler's time limit of five minutes.
-    let client = reqwest::Client::builder().timeout(Duration::from_secs(10)).build()?;
+    // By default, reqwest has no timeout, and follows a redirect with a GET, whose 200 would lose the mail.
+    let client =
+        reqwest::Client::builder().timeout(Duration::from_secs(10)).redirect(Policy::none()).build()?;
     let api = MailApi { client, url: var("MAIL_URL")?.parse()?, token: var("MAIL_TOKEN")? };
 
     let store = store::inbox(pool).await?;

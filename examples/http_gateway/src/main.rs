@@ -78,7 +78,8 @@ impl Destination for Uplink {
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
-        // After a crash or a timeout, a reading is sent again. The endpoint must deduplicate by this key.
+        // After a crash or a timeout, a reading is sent again. The endpoint must deduplicate by this key, and remember
+        // it for longer than any outage.
         let request = self.client.post(self.url.clone()).header("idempotency-key", message.id().to_string());
         let request = request.header("content-type", "application/json");
         let response = request.body(message.payload().cloned().unwrap_or_default()).send().await;
@@ -86,7 +87,8 @@ impl Destination for Uplink {
             response.map_err(|error| Undelivered::down(anyhow::Error::new(error.without_url())))?;
         match response.status().as_u16() {
             200..=299 => Ok(()),
-            // The reading is at fault, so it is dead-lettered, and its sensor continues.
+            // The reading is at fault, so it is dead-lettered, and its sensor continues. These dead letters take space
+            // until you run `einmal archive` and `einmal delete`.
             status @ (400 | 413 | 422) => Err(Undelivered::rejected(format!("status {status}"))),
             // Even a 401 or 404 is no fault of the reading. `failed` would dead-letter it after five attempts.
             status => Err(Undelivered::down(format!("status {status}"))),
@@ -100,7 +102,8 @@ fn variable(name: &str) -> Result<String> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    // sled needs a persistent volume, and serves one replica.
+    // sled needs a persistent volume, and serves one replica. It may keep the disk space of a backlog, so use fjall if
+    // outages last for more than a few hours.
     let config = SledConfig::builder("gateway-store").cache_bytes(2 << 20);
     // This is the size of two million IDs. In a full store, a POST gets 503, and MQTT readings wait in the broker.
     let config = config.max_bytes(1_500_000_000);
@@ -114,6 +117,7 @@ async fn main() -> Result<()> {
     // MQTT readings run in order within their topic, so give each sensor one topic.
     let mqtt = Mqtt::from_env()?.subscribe("sensors/#", "gateway").scope(&scope).identify(ids);
     let mqtt = mqtt.fingerprint(FingerprintPolicy::CanonicalJson { leave_out: Vec::new() });
+    // Of the MQTT messages that are no valid readings, only the last 50 are kept.
     let mqtt = mqtt.max_dead_letters(50).configure_client(|client| client.max_payload(MAX_READING_BYTES));
 
     // Without `in_scope`, the queue has IDs of its own, and a reading on both inputs is sent twice.

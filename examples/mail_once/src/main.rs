@@ -47,7 +47,8 @@ impl Mailer {
     async fn send(&self, to: &str, step: Step) -> Result<(), Failure> {
         let mail = serde_json::json!({ "to": to, "template": "welcome" });
         let request = self.client.post(self.url.clone()).bearer_auth(&self.token).json(&mail);
-        let status = match request.send().await {
+        // The URL can contain a secret, and an error goes into logs and dead letters.
+        let status = match request.send().await.map_err(reqwest::Error::without_url) {
             Ok(response) => response.status(),
             Err(error) if error.is_connect() => {
                 step.allow_retry();
@@ -93,6 +94,8 @@ async fn main() -> anyhow::Result<()> {
     let client = reqwest::Client::builder()
         .connect_timeout(Duration::from_secs(3))
         .timeout(Duration::from_secs(10))
+        // The response to a followed redirect would not say whether the mail was sent.
+        .redirect(reqwest::redirect::Policy::none())
         .build()?;
     let mailer = Mailer { client, url: variable("MAIL_URL")?.parse()?, token: variable("MAIL_TOKEN")? };
 

@@ -78,16 +78,19 @@ async fn authenticate(State(pool): State<PgPool>, mut request: Request) -> api::
     Ok(request)
 }
 
-/// Returns `None` if the card is declined.
-async fn charge(app: &App, order: &Order, key: &str) -> reqwest::Result<Option<Charge>> {
+/// Returns `None` if the provider refuses the card or the amount.
+async fn charge(app: &App, order: &Order, key: &str) -> anyhow::Result<Option<Charge>> {
     let request = app.client.post(&app.charges_url).bearer_auth(&app.charges_secret);
     let body = json!({ "card": order.card, "cents": order.cents });
-    let response = request.header("idempotency-key", key).json(&body).send().await?;
-    // Only a definite refusal is a result. After a timeout or a 5xx, the card may have been charged.
-    if response.status() == StatusCode::PAYMENT_REQUIRED {
-        return Ok(None);
+    let response = request.header("idempotency-key", key).json(&body).send().await;
+    // The URL can contain a secret, and an error goes into the log.
+    let response = response.map_err(reqwest::Error::without_url)?;
+    match response.status().as_u16() {
+        200..=299 => Ok(Some(response.json().await.map_err(reqwest::Error::without_url)?)),
+        // Only a definite refusal is a result. After a timeout or a 5xx, the card may have been charged.
+        400 | 402 | 422 => Ok(None),
+        status => anyhow::bail!("the provider responded with {status}"),
     }
-    response.error_for_status()?.json().await.map(Some)
 }
 
 async fn place_order(
@@ -127,9 +130,10 @@ async fn main() -> anyhow::Result<()> {
     let pool = PgPoolOptions::new().max_connections(20).connect(&var("DATABASE_URL")?).await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
     let topic = var("ORDERS_TOPIC")?;
+    // Einmal never cancels a route's handler. Without a timeout, a hung call would block its key's retries.
+    let client = reqwest::Client::builder().timeout(Duration::from_secs(10));
     let app = App {
-        // Einmal never cancels a route's handler. Without a timeout, a hung call would block its key's retries.
-        client: reqwest::Client::builder().timeout(Duration::from_secs(10)).build()?,
+        client: client.redirect(reqwest::redirect::Policy::none()).build()?,
         charges_url: var("CHARGES_URL")?,
         charges_secret: var("CHARGES_SECRET")?,
         topic: topic.clone(),
