@@ -19,18 +19,28 @@ use crate::store::{ASYNC_COMMIT, StoreInner};
 /// Reads the existing records, and whether each is unexpired and has no conflicting fingerprint. The `get_byte` test
 /// selects the fingerprint versions that may be comparable. `OFFSET` forces one index lookup per key.
 const READ: &str = "SELECT i.place,
-    t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (0, 32, 160)) IS NOT TRUE, @COLUMNS, @FLUSH
+    t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (@COMPARABLE_VERSIONS)) IS NOT TRUE, @COLUMNS, @FLUSH
 FROM unnest($1, $2) WITH ORDINALITY i (key, print, place), LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t";
 
 /// The batch form of the single-key insert. It returns the fencing token and the number of inserted keys.
 ///
 /// If any key is in an ordered group (`$8`) and another worker claimed one of the keys first, the statement fails,
-/// because no claim may be held on the later keys of that key's group.
+/// because no claim may be held on the later keys of that key's group. Plain SQL can't raise an error, so the statement
+/// casts a message to `bigint`. It appends `m.keys`, because the planner would evaluate the cast of a constant even if
+/// its branch is not taken. The error undoes the inserts, and [`BulkClaims::insert`] leaves the batch to `claim`.
+///
+/// `$5` is the retention, `$6` is the lease, and `$7` is the time until which the capacity check is valid.
 ///
 /// The keys are counted last, in the sequence. A count row would get slower with each update during a long transaction.
 const INSERT: &str = "WITH new AS (
-    INSERT INTO @@records AS t SELECT
-        c.at, c.at, c.at, c.at + $5, c.at + $5, c.at + $6, NULL, 0, 0, 0, 0, 0, i.flags, NULL, i.key, i.token, NULL, i.print, NULL
+    INSERT INTO @@records AS t (
+        generation, fence, first_at, expires_at, look_at, until, ended_fence,
+        failures, interruptions, crashes, attempts, state, flags,
+        ended_by, key, token, ended_token, print, data
+    ) SELECT
+        c.at, c.at, c.at, c.at + $5, c.at + $5, c.at + $6, NULL,
+        0, 0, 0, 0, @STATE_RUNNING, i.flags,
+        NULL, i.key, i.token, NULL, i.print, NULL
     FROM (SELECT (SELECT @@now())@COMMIT) c (at), unnest($1, $2, $3, $4) i (key, print, token, flags)
     WHERE c.at < $7
     ON CONFLICT DO NOTHING RETURNING t.fence
@@ -134,6 +144,7 @@ impl BulkClaims {
                     rows.first().filter(|row| row.try_get(1).ok() == i64::try_from(items.len()).ok());
                 Ok(full_insert.and_then(|row| items.iter().map(|item| acquired(item, row)).collect()))
             }
+            // This includes the failed cast.
             Err(failure) if failure.error.kind() == StoreErrorKind::Misuse => Ok(None),
             Err(failure) => Err(failure),
         }

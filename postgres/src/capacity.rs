@@ -32,12 +32,12 @@ const MAX_SCOPES: usize = 1000;
 /// Scans the next records between the keys `$1` and `$2`, which all belong to scope `$4`, and deletes those that have
 /// expired at time `$3`. Like the purge, it skips locked rows and records the highest fencing token last.
 const SCAN_SCOPE: &str = "WITH scanned AS MATERIALIZED (
-    SELECT t.key, t.ctid AS row_id, CASE WHEN t.state <= 1 THEN greatest(t.expires_at, t.until) ELSE t.expires_at END AS ends
+    SELECT t.key, t.ctid AS row_id, CASE WHEN t.state <= @STATE_DEAD_LETTERING THEN greatest(t.expires_at, t.until) ELSE t.expires_at END AS ends
     FROM @@records t WHERE t.key > $1 AND t.key < $2 ORDER BY t.key LIMIT @SCAN_ROWS
 ), due AS MATERIALIZED (
     SELECT d.ctid AS row_id FROM @@records d
     WHERE d.ctid = ANY (ARRAY(SELECT l.row_id FROM scanned l WHERE l.ends <= $3))
-        AND d.expires_at <= $3 AND NOT (d.state <= 1 AND d.until > $3)
+        AND d.expires_at <= $3 AND NOT (d.state <= @STATE_DEAD_LETTERING AND d.until > $3)
     FOR UPDATE SKIP LOCKED
 ), old AS (
     DELETE FROM @@records t WHERE t.ctid = ANY (ARRAY(SELECT due.row_id FROM due)) RETURNING t.fence

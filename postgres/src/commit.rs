@@ -42,17 +42,18 @@ const MANY: &str = "SELECT CASE WHEN s.answer >= 9 OR NOT s.changed OR NOT @MAY_
 /// It only ever updates: a row that it inserts has a `first_at` of -1, which makes it fail. It is still written as an
 /// upsert, because that always uses the index. An `UPDATE` could keep a sequential scan that was planned while the
 /// table was small, since a handler's connection lacks the store's planner settings.
-const UPSERT: &str = "INSERT INTO @@records AS t VALUES @ROWS ON CONFLICT (key) DO UPDATE SET
+const UPSERT: &str = "INSERT INTO @@records AS t @NAMES VALUES @ROWS ON CONFLICT (key) DO UPDATE SET
     expires_at = excluded.expires_at, until = excluded.until, attempts = excluded.attempts, state = excluded.state,
     look_at = least(t.look_at, excluded.expires_at), flags = excluded.flags, token = excluded.token, data = excluded.data,
     ended_fence = coalesce(excluded.ended_fence, t.ended_fence), ended_by = coalesce(excluded.ended_by, t.ended_by),
     ended_token = coalesce(excluded.ended_token, t.ended_token)
 WHERE CASE WHEN t.token = coalesce(excluded.token, excluded.ended_token) AND t.fence = excluded.fence
-        AND t.generation = excluded.generation AND t.state = 0 AND t.expires_at > @@now() AND @MAY_COMMIT
+        AND t.generation = excluded.generation AND t.state = @STATE_RUNNING AND t.expires_at > @@now() AND @MAY_COMMIT
     THEN true ELSE (@MESSAGE || t.state)::boolean END
 RETURNING set_config('synchronous_commit', @LEVEL, CASE WHEN t.first_at >= 0 THEN true ELSE (@MESSAGE || t.first_at)::boolean END)";
 
-/// The `@ROWS` of [`UPSERT`], in the order of the table's columns. [`Statement::sql_and_params`] lists the parameters.
+/// The column list `@NAMES` and the `@ROWS` of [`UPSERT`], in the order of the table's columns.
+/// [`Statement::sql_and_params`] lists the parameters.
 const COLUMNS: [Column; 19] = [
     Column { name: "generation", completed: "$1", next_claim: "$9" },
     Column { name: "fence", completed: "$2", next_claim: "$10" },
@@ -68,11 +69,9 @@ const COLUMNS: [Column; 19] = [
     Column { name: "interruptions", completed: "0", next_claim: "0" },
     Column { name: "crashes", completed: "0", next_claim: "0" },
     Column { name: "attempts", completed: "$6", next_claim: "0" },
-    // Completed, and claimed.
-    Column { name: "state", completed: "4", next_claim: "0" },
+    Column { name: "state", completed: "@STATE_COMPLETED", next_claim: "@STATE_RUNNING" },
     Column { name: "flags", completed: "$7", next_claim: "$14" },
-    // Ended by a completion.
-    Column { name: "ended_by", completed: "2", next_claim: "NULL" },
+    Column { name: "ended_by", completed: "@ENDED_BY_COMPLETION", next_claim: "NULL" },
     Column { name: "key", completed: "$3", next_claim: "$11" },
     Column { name: "token", completed: "NULL", next_claim: "$12" },
     Column { name: "ended_token", completed: "$4", next_claim: "NULL" },
@@ -82,10 +81,6 @@ const COLUMNS: [Column; 19] = [
 
 /// The values of one column in the two rows of [`UPSERT`].
 struct Column {
-    #[cfg_attr(
-        not(test),
-        expect(dead_code, reason = "it labels the values, and a test compares it with the table")
-    )]
     name: &'static str,
     completed: &'static str,
     next_claim: &'static str,
@@ -121,8 +116,9 @@ impl CommitStatements {
         };
         let completed = row(|column| column.completed);
         let next_claim = row(|column| column.next_claim);
-        let one = UPSERT.replace("@ROWS", &completed);
-        let one_and_next = UPSERT.replace("@ROWS", &format!("{completed}, {next_claim}"));
+        let upsert = UPSERT.replace("@NAMES", &row(|column| column.name));
+        let one = upsert.replace("@ROWS", &completed);
+        let one_and_next = upsert.replace("@ROWS", &format!("{completed}, {next_claim}"));
         Self {
             many: preserve_commit_level(&render(MANY, TX_NUMBER_IN_MANY)),
             one: render(&one, TX_NUMBER_IN_ONE),

@@ -10,6 +10,7 @@ use tokio_postgres::config::TargetSessionAttrs;
 use crate::address::{self, Address, PlainText};
 use crate::isolation::Isolation;
 use crate::pool_password::PoolPassword;
+use crate::record::with_literals;
 
 /// The maximum length of a schema name or table prefix, in bytes. PostgreSQL truncates identifiers at 63 bytes.
 const MAX_NAME: usize = 32;
@@ -84,7 +85,9 @@ impl Names {
     /// Substitutes the names into SQL text. `@@` becomes the schema and the prefix. `@+` becomes only the prefix, for
     /// objects such as indexes that inherit their table's schema.
     pub(crate) fn render(&self, sql: &str) -> String {
-        sql.replace("@@", &format!("\"{}\".{}", self.schema, self.prefix)).replace("@+", &self.prefix)
+        with_literals(sql)
+            .replace("@@", &format!("\"{}\".{}", self.schema, self.prefix))
+            .replace("@+", &self.prefix)
     }
 }
 

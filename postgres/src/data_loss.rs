@@ -35,7 +35,7 @@ const MAX_OUTCOMES: usize = 8;
 const IS_LOST: &str = "SELECT @@now() < $4 + $5
     AND NOT EXISTS (SELECT FROM @@meta m WHERE m.fence >= $3)
     AND NOT EXISTS (SELECT FROM @@records t WHERE t.key = $1 AND CASE
-        WHEN t.generation = $2 THEN t.fence = $3 AND t.state = 4
+        WHEN t.generation = $2 THEN t.fence = $3 AND t.state = @STATE_COMPLETED
         ELSE t.generation > $2 AND t.look_at < t.first_at + $5
     END)";
 

@@ -14,7 +14,8 @@ use crate::store::{PostgresStore, unexpected_response};
 const SCAN_BLOCKS: u32 = 256;
 
 /// Matches the unexpired, completed rows of scope `$3` between the row IDs `$1` and `$2`.
-const COMPLETED: &str = "t.ctid >= (SELECT $1::tid) AND t.ctid < (SELECT $2::tid) AND t.state = 4
+const COMPLETED: &str =
+    "t.ctid >= (SELECT $1::tid) AND t.ctid < (SELECT $2::tid) AND t.state = @STATE_COMPLETED
     AND t.expires_at > (SELECT @@now()) AND @@scope(t.key) = $3";
 const TABLE_BLOCKS: &str = "pg_relation_size('@@records') / current_setting('block_size')::bigint";
 

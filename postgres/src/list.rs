@@ -35,7 +35,9 @@ pub(crate) struct Statements {
 
 impl Statements {
     pub(crate) fn new(names: &Names) -> Self {
-        let if_long = format!("CASE WHEN t.state = 4 AND octet_length(t.data) > {MAX_LISTED_RESULT} THEN");
+        let if_long = format!(
+            "CASE WHEN t.state = @STATE_COMPLETED AND octet_length(t.data) > {MAX_LISTED_RESULT} THEN"
+        );
         // The order of the replacements matters, because the condition also contains `t.data`.
         let columns = COLUMNS
             .replace("t.data", &format!("{if_long} int8send(octet_length(t.data)) ELSE t.data END"))
@@ -60,8 +62,8 @@ impl Statements {
                      FROM @@records r WHERE r.key > $1 ORDER BY r.key LIMIT {SCAN_ROWS}\
                  ) t WHERE t.number = {SCAN_ROWS} OR (\
                      substr(t.key, 1, octet_length($2)) = $2 AND t.state = ANY($3) \
-                     AND (t.state <> 0 OR $4 IS NULL OR (t.until > {now}) = $4) \
-                     AND (t.expires_at > {now} OR t.state <= 1 AND t.until > {now})\
+                     AND (t.state <> @STATE_RUNNING OR $4 IS NULL OR (t.until > {now}) = $4) \
+                     AND (t.expires_at > {now} OR t.state <= @STATE_DEAD_LETTERING AND t.until > {now})\
                  ) ORDER BY t.key LIMIT $5"
             )),
             // One index lookup per scope. The encoded length of an ID never starts with the byte 255.

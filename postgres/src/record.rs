@@ -6,6 +6,39 @@ use einmal::claim::{ClaimAnswer, Counters, Ended, EndedBy, Fence, Phase, Record,
 use einmal::{FailReason, Failed, Fingerprint, Outcome, StoredResult, Timestamp};
 use tokio_postgres::Row;
 
+// The values of the `state` column. The first two are those of a claim, and the last two those of an outcome.
+const RUNNING: i16 = 0;
+/// Claimed in order to publish its dead letter.
+const DEAD_LETTERING: i16 = 1;
+const RELEASED: i16 = 2;
+const DEAD_LETTER_PENDING: i16 = 3;
+const COMPLETED: i16 = 4;
+const FAILED: i16 = 5;
+
+// The values of the `ended_by` column, which says how the last claim ended.
+const BY_COMPLETION: i16 = 2;
+const BY_RETRY: i16 = 3;
+const BY_PERMANENT_FAILURE: i16 = 4;
+const BY_DEAD_LETTER: i16 = 5;
+const BY_RELEASE: i16 = 6;
+
+/// The values that the XOR of two fingerprint versions can have if `Fingerprint::conflicts_with` compares them: 0 for
+/// the same version, 32 for a version and its form with exact numbers, and 160 for that pair of the first custom version.
+const COMPARABLE_VERSIONS: &str = "0, 32, 160";
+
+/// Replaces the names of the values above with literals.
+pub(crate) fn with_literals(sql: &str) -> String {
+    let numbers = [
+        ("@STATE_RUNNING", RUNNING),
+        ("@STATE_DEAD_LETTERING", DEAD_LETTERING),
+        ("@STATE_COMPLETED", COMPLETED),
+        ("@STATE_FAILED", FAILED),
+        ("@ENDED_BY_COMPLETION", BY_COMPLETION),
+    ];
+    let sql = sql.replace("@COMPARABLE_VERSIONS", COMPARABLE_VERSIONS);
+    numbers.iter().fold(sql, |sql, (name, number)| sql.replace(name, &number.to_string()))
+}
+
 // The bits of the `flags` column. `TOO_LONG` means that `data` holds only the length of the result.
 pub(crate) const STARTED: i16 = 1;
 const ISOLATED: i16 = 2;
@@ -54,7 +87,6 @@ pub(crate) fn reason(bytes: Option<&[u8]>) -> Option<FailReason> {
 /// The columns that a record and a claim response have in common.
 #[derive(Debug)]
 pub(crate) struct Columns<'a> {
-    /// The phase: 0 running, 1 publishing its dead letter, 2 released, 3 dead letter pending, 4 completed, 5 failed.
     state: i16,
     flags: i16,
     /// The end of the lease or of the retry delay, or the time of the outcome.
@@ -93,8 +125,8 @@ impl<'a> Columns<'a> {
 
     pub(crate) fn stage(&self) -> Option<Stage> {
         match self.state {
-            0 => Some(Stage::Run),
-            1 => reason(self.data).map(Stage::DeadLetter),
+            RUNNING => Some(Stage::Run),
+            DEAD_LETTERING => reason(self.data).map(Stage::DeadLetter),
             _ => None,
         }
     }
@@ -121,25 +153,25 @@ impl<'a> Columns<'a> {
     /// Returns the claim response for a completed or failed record.
     pub(crate) fn final_response(&self) -> Option<ClaimAnswer> {
         match self.state {
-            4 => self.outcome().map(ClaimAnswer::Completed),
-            5 => self.failed().map(ClaimAnswer::Failed),
+            COMPLETED => self.outcome().map(ClaimAnswer::Completed),
+            FAILED => self.failed().map(ClaimAnswer::Failed),
             _ => None,
         }
     }
 
     fn phase(&self, token: Option<&[u8]>) -> Option<Phase> {
         Some(match self.state {
-            0 | 1 => Phase::InProgress {
+            RUNNING | DEAD_LETTERING => Phase::InProgress {
                 token: Token::from_bytes(token?.try_into().ok()?),
                 lease_until: self.until,
                 stage: self.stage()?,
                 started: self.flags & STARTED != 0,
                 alone: self.is_isolated(),
             },
-            2 => Phase::Released { not_before: self.until },
-            3 => Phase::Owed(reason(self.data)?),
-            4 => Phase::Completed(self.outcome()?),
-            5 => Phase::Failed(self.failed()?),
+            RELEASED => Phase::Released { not_before: self.until },
+            DEAD_LETTER_PENDING => Phase::Owed(reason(self.data)?),
+            COMPLETED => Phase::Completed(self.outcome()?),
+            FAILED => Phase::Failed(self.failed()?),
             _ => return None,
         })
     }
@@ -161,11 +193,11 @@ pub(crate) fn record(row: &Row) -> Option<Record> {
             token: Token::from_bytes(token.try_into().ok()?),
             fence: fence(row.try_get(15).ok()?),
             by: match row.try_get::<_, i16>(16).ok()? {
-                2 => EndedBy::Complete,
-                3 => EndedBy::Retry,
-                4 => EndedBy::ForGood,
-                5 => EndedBy::DeadLettered,
-                6 => EndedBy::Release,
+                BY_COMPLETION => EndedBy::Complete,
+                BY_RETRY => EndedBy::Retry,
+                BY_PERMANENT_FAILURE => EndedBy::ForGood,
+                BY_DEAD_LETTER => EndedBy::DeadLettered,
+                BY_RELEASE => EndedBy::Release,
                 _ => return None,
             },
         }),

@@ -28,7 +28,9 @@ use tokio_postgres::types::Type;
 use crate::config::{Names, StoreLimits};
 use crate::error::{CallError, Cause};
 use crate::pool::Param;
-use crate::record::{COLUMNS, Columns, DEFERRED, encode_fingerprint, fence, fence_to_sql, micros, time};
+use crate::record::{
+    COLUMNS, Columns, DEFERRED, TOO_LONG, encode_fingerprint, fence, fence_to_sql, micros, time,
+};
 use crate::settle::encode_result;
 use crate::store::{ASYNC_COMMIT, StoreInner};
 
@@ -44,15 +46,23 @@ const SERIALIZED_KEYS: u64 = 10_000;
 /// Reads the outcome that the SQL function `claim` would return, unless its fingerprint may conflict. The `get_byte`
 /// test selects the fingerprint versions that may be comparable.
 const READ_OUTCOME: &str = "FROM @@records t
-    WHERE t.key = $1 AND t.state IN (4, 5) AND t.expires_at > @@now()
-        AND (t.print <> $2 AND (get_byte(t.print, 0) # get_byte($2, 0)) IN (0, 32, 160)) IS NOT TRUE";
+    WHERE t.key = $1 AND t.state IN (@STATE_COMPLETED, @STATE_FAILED) AND t.expires_at > @@now()
+        AND (t.print <> $2 AND (get_byte(t.print, 0) # get_byte($2, 0)) IN (@COMPARABLE_VERSIONS)) IS NOT TRUE";
 
 /// Inserts a claim for an absent key while the capacity check is valid. It returns a row only if it inserted one.
 ///
 /// The `barrier` sequence is read last. If an earlier record of the key was deleted concurrently, the barrier
 /// includes that record's fencing token by then.
-const INSERT_CLAIM: &str = "INSERT INTO @@records AS t SELECT
-        i.at, i.at, i.at, i.at + $5, i.at + $5, i.at + $6, NULL, 0, 0, 0, 0, 0, $4, NULL, $1, $3, NULL, $2, NULL
+///
+/// The parameters are the key, fingerprint, token, flags, retention, lease, and the end of the check's validity.
+const INSERT_CLAIM: &str = "INSERT INTO @@records AS t (
+        generation, fence, first_at, expires_at, look_at, until, ended_fence,
+        failures, interruptions, crashes, attempts, state, flags,
+        ended_by, key, token, ended_token, print, data
+    ) SELECT
+        i.at, i.at, i.at, i.at + $5, i.at + $5, i.at + $6, NULL,
+        0, 0, 0, 0, @STATE_RUNNING, $4,
+        NULL, $1, $3, NULL, $2, NULL
     FROM (SELECT @@now()@COMMIT OFFSET 0) i (at)
     WHERE i.at < $7 @ROOM
     ON CONFLICT DO NOTHING
@@ -81,9 +91,9 @@ const SCOPE_HAS_CAPACITY: &str =
 /// buffers returned rows until the statement ends.
 pub(crate) const COMPLETE: &str = "UPDATE @@records t SET
     expires_at = @@now() + $5, look_at = least(t.look_at, @@now() + $5), until = @@now(), ended_fence = t.fence,
-    attempts = t.failures + t.interruptions + 1, state = 4, flags = $6, ended_by = 2, token = NULL,
+    attempts = t.failures + t.interruptions + 1, state = @STATE_COMPLETED, flags = $6, ended_by = @ENDED_BY_COMPLETION, token = NULL,
     ended_token = t.token, data = $7
-WHERE t.key = $1 AND t.token = $2 AND t.fence = $3 AND t.generation = $4 AND t.state = 0
+WHERE t.key = $1 AND t.token = $2 AND t.fence = $3 AND t.generation = $4 AND t.state = @STATE_RUNNING
     AND t.expires_at > @@now()";
 
 /// The single-key statements, and the state that selects between them.
@@ -267,7 +277,7 @@ pub(crate) async fn complete(
         (&fence_to_sql(claim.fence), Type::INT8),
         (&fence_to_sql(claim.generation), Type::INT8),
         (&micros(claim.rules.retention), Type::INT8),
-        (&(if too_long { 4_i16 } else { 0 }), Type::INT2),
+        (&(if too_long { TOO_LONG } else { 0 }), Type::INT2),
         (&data, Type::BYTEA),
     ];
     match store.connections.execute(sql, &[&params, extra_params].concat()).await {

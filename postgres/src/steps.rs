@@ -49,8 +49,8 @@ const WRITE: &str = "WITH asked AS MATERIALIZED (
 ), checked AS MATERIALIZED (
     SELECT i.*, CASE
         WHEN t.key IS NULL OR t.generation <> i.generation
-            OR t.expires_at <= i.now AND NOT (t.state <= 1 AND t.until > i.now) THEN 'superseded'
-        WHEN t.state = 0 AND t.token = i.token AND t.fence = i.fence THEN 'held'
+            OR t.expires_at <= i.now AND NOT (t.state <= @STATE_DEAD_LETTERING AND t.until > i.now) THEN 'superseded'
+        WHEN t.state = @STATE_RUNNING AND t.token = i.token AND t.fence = i.fence THEN 'held'
         WHEN i.fence < t.fence THEN 'taken over'
         ELSE 'ended'
     END AS claim

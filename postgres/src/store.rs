@@ -232,7 +232,7 @@ impl Statements {
             force: preserve_commit_level(&call("force", 2)),
             expired_claims: names.render(&format!(
                 "SELECT {COLUMNS}, {RECORD}, t.key FROM @@records t, (SELECT @@now() AS now OFFSET 0) AS clock \
-                 WHERE t.state <= 1 AND t.until <= clock.now AND t.expires_at > clock.now LIMIT $1"
+                 WHERE t.state <= @STATE_DEAD_LETTERING AND t.until <= clock.now AND t.expires_at > clock.now LIMIT $1"
             )),
             stats: stats("NULL::bigint"),
             stats_with_size: stats("pg_total_relation_size('@@records')"),

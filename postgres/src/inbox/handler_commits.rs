@@ -26,7 +26,7 @@ const IS_COMMITTED: &str = "SELECT 1 FROM current_setting('einmal.committed_toke
 /// The settings outlive their claim, and the connection's next transaction can be the user's own.
 const IS_STILL_CLAIMED: &str =
     "SELECT 1 FROM @@records WHERE key = current_setting('einmal.committed_key')::bytea
-    AND token = current_setting('einmal.committed_token')::bytea AND state = 0";
+    AND token = current_setting('einmal.committed_token')::bytea AND state = @STATE_RUNNING";
 const ACCEPT: &str = "SELECT set_config('einmal.tx', 'open', true), set_config('idle_in_transaction_session_timeout', $1, true)";
 
 fn token_and_key(claim: Option<&Claim>) -> [String; 2] {

@@ -12,7 +12,7 @@ use crate::store::{PostgresStore, unexpected_response};
 
 /// A generation has only one outcome, so this changes the outcome that was read, or nothing.
 const ERASE: &str = "UPDATE @@records t SET data = $3, flags = t.flags | $4
-WHERE t.key = $1 AND t.generation = $2 AND t.state >= 4";
+WHERE t.key = $1 AND t.generation = $2 AND t.state >= @STATE_COMPLETED";
 
 pub(super) async fn erase_outcome(
     store: &PostgresStore,

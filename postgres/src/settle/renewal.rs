@@ -27,7 +27,7 @@ pub(crate) fn statement(names: &Names) -> String {
             SELECT *, (SELECT @@now()) AS now FROM unnest($1, $2, $3, $4, $5) WITH ORDINALITY i (key, token, fence, lease, retention, place)
         ), free AS MATERIALIZED (
             SELECT i.* FROM asked i, LATERAL (
-                SELECT FROM @@records r WHERE r.key = i.key AND r.token = i.token AND r.fence = i.fence AND r.state <= 1
+                SELECT FROM @@records r WHERE r.key = i.key AND r.token = i.token AND r.fence = i.fence AND r.state <= @STATE_DEAD_LETTERING
                     AND greatest(r.expires_at, r.until) > i.now
                 FOR UPDATE SKIP LOCKED
             ) held

@@ -30,13 +30,26 @@ pub(crate) fn needs_claim(state: &str) -> bool {
 
 /// Inserts one outcome. The parameters are the key, token, fingerprint, fencing token, time of the lookup, retention,
 /// flags, and the handler's `lock_timeout`.
-const INSERT_ONE: &str = "INSERT INTO @@records VALUES (
-    $4, $4, $5, @@now() + $6, $5 + $6, @@now(), $4, 0, 0, 0, 1, 4, CASE WHEN @BEFORE IS NOT NULL THEN $7 END, 2, $1, NULL, $2, $3
+const INSERT_ONE: &str = "INSERT INTO @@records (
+    generation, fence, first_at, expires_at, look_at, until, ended_fence,
+    failures, interruptions, crashes, attempts, state, flags,
+    ended_by, key, token, ended_token, print
+) VALUES (
+    $4, $4, $5, @@now() + $6, $5 + $6, @@now(), $4,
+    0, 0, 0, 1, @STATE_COMPLETED, CASE WHEN @BEFORE IS NOT NULL THEN $7 END,
+    @ENDED_BY_COMPLETION, $1, NULL, $2, $3
 ) RETURNING @AFTER";
 
 /// Like [`INSERT_ONE`], but the first three parameters are arrays, which must be sorted by key.
 const INSERT_MANY: &str = "WITH new AS (
-    INSERT INTO @@records SELECT $4, $4, $5, c.at + $6, $5 + $6, c.at, $4, 0, 0, 0, 1, 4, $7, 2, i.key, NULL, i.token, i.print
+    INSERT INTO @@records (
+        generation, fence, first_at, expires_at, look_at, until, ended_fence,
+        failures, interruptions, crashes, attempts, state, flags,
+        ended_by, key, token, ended_token, print
+    ) SELECT
+        $4, $4, $5, c.at + $6, $5 + $6, c.at, $4,
+        0, 0, 0, 1, @STATE_COMPLETED, $7,
+        @ENDED_BY_COMPLETION, i.key, NULL, i.token, i.print
     FROM (SELECT (SELECT @@now() WHERE @BEFORE IS NOT NULL)) c (at), unnest($1, $2, $3) i (key, token, print)
     RETURNING 1
 )
@@ -57,10 +70,17 @@ const FINISH_UNCHANGED: &str =
     "SELECT count(nextval('@@made')) FROM generate_series(1, (SELECT $2 WHERE @PREPARE_COMMIT IS NOT NULL))";
 
 /// The general form of [`FINISH_ONE`]. `$2` is the number of completed keys. The keys `$3` get the results `$4` and the
-/// additional flags `$5`, and their retention `$6` starts again.
+/// additional flags `$5`, and their retention `$6` starts again. The transaction has inserted their rows, so the
+/// zeros are never stored.
 const FINISH_MANY: &str = "WITH stored AS (
-    INSERT INTO @@records AS t
-    SELECT 0, 0, 0, @@now() + $6, 0, @@now(), NULL, 0, 0, 0, 1, 4, i.flags, NULL, i.key, NULL, NULL, NULL, i.data
+    INSERT INTO @@records AS t (
+        generation, fence, first_at, expires_at, look_at, until, ended_fence,
+        failures, interruptions, crashes, attempts, state, flags,
+        ended_by, key, token, ended_token, print, data
+    ) SELECT
+        0, 0, 0, @@now() + $6, 0, @@now(), NULL,
+        0, 0, 0, 1, @STATE_COMPLETED, i.flags,
+        NULL, i.key, NULL, NULL, NULL, i.data
     FROM unnest($3, $4, $5) i (key, data, flags) WHERE @OPEN
     ON CONFLICT (key) DO UPDATE SET
         data = excluded.data, flags = t.flags | excluded.flags, expires_at = excluded.expires_at, until = excluded.until
@@ -74,8 +94,15 @@ const PREPARE_COMMIT: &str = "set_config('synchronous_commit', CASE WHEN $1 THEN
 
 /// Locks the records of ordinary claims, given their sorted keys and their tokens. It writes a row only for a claim that
 /// is no longer held, and the transaction must then be rolled back.
-const LOCK_CLAIMS: &str = "INSERT INTO @@records AS t
-SELECT 0, 0, 0, 0, 0, 0, NULL, 0, 0, 0, 0, 0, 0, NULL, i.key, i.token FROM unnest($1, $2) i (key, token) WHERE @ASSERT_OPEN
+const LOCK_CLAIMS: &str = "INSERT INTO @@records AS t (
+    generation, fence, first_at, expires_at, look_at, until, ended_fence,
+    failures, interruptions, crashes, attempts, state, flags,
+    ended_by, key, token
+) SELECT
+    0, 0, 0, 0, 0, 0, NULL,
+    0, 0, 0, 0, @STATE_RUNNING, 0,
+    NULL, i.key, i.token
+FROM unnest($1, $2) i (key, token) WHERE @ASSERT_OPEN
 ON CONFLICT (key) DO UPDATE SET flags = t.flags WHERE t.token IS DISTINCT FROM excluded.token";
 
 #[derive(Debug)]
@@ -122,7 +149,7 @@ impl Statements {
             finish_many: render(FINISH_MANY),
             lock_claims: render(LOCK_CLAIMS),
             find_completion: render(
-                "SELECT 1 FROM @@records WHERE key = $1 AND ended_token = $2 AND state = 4",
+                "SELECT 1 FROM @@records WHERE key = $1 AND ended_token = $2 AND state = @STATE_COMPLETED",
             ),
             delete_unused: render("DELETE FROM @@records WHERE key = ANY ($1) AND @OPEN"),
             uncount: render(
