@@ -1,8 +1,8 @@
 //! `cargo xtask api`: checks that the current public API still has everything that each release had.
 //!
 //! rustdoc's JSON output is turned into a listing. Each line is one "promise": a fact that a program may rely on,
-//! such as a function's signature. The listings of the releases are in the repository, so no old commit is built. A
-//! change is compatible if every line of those listings is still in the current listing. `#[doc(hidden)]` items are
+//! such as a function's signature. One file has the lines of all releases, each after the first release that had it, so
+//! no old commit is built. A change is compatible if all of them are in the current listing. `#[doc(hidden)]` items are
 //! listed like all others, so hiding an item is compatible, and removing a hidden item is not. Only items whose
 //! name starts with `__private` are exempt: they serve Einmal's own crates, which require each other's exact version.
 //!
@@ -27,7 +27,7 @@ use crate::command::{capture, cargo, run as run_command, without_c_builds};
 use crate::test::ALL_CLIENT_FEATURES;
 use listing::Listing;
 
-const LISTINGS_DIR: &str = "tests/released/api";
+const RELEASED_FILE: &str = "tests/released/api.txt";
 /// Lists the exceptions: released lines that may be missing today, because no program can notice the change.
 const COMPATIBLE_CHANGES_FILE: &str = "tests/released/api-compatible.txt";
 /// The maximum number of names on a crate's front page, including its modules.
@@ -36,7 +36,7 @@ const RUSTDOC_FLAGS: [&str; 3] = ["-Zunstable-options", "--output-format=json", 
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Write the listing of this version instead of checking.
+    /// Add the new lines of this version to the listing of the releases, instead of checking.
     #[arg(long, value_name = "VERSION")]
     record: Option<String>,
     /// A checkout of the version to record. The default is the current checkout.
@@ -69,34 +69,47 @@ pub(crate) fn run(root: &Path, args: &Args) -> Result<()> {
     let Some(version) = &args.record else { return check(root, cargo(root)) };
     let checkout = args.checkout.as_deref().unwrap_or(root);
     let (Listing { lines, .. }, _) = generate(root, checkout, cargo(checkout), "-Awarnings")?;
-    let file = root.join(LISTINGS_DIR).join(format!("{version}.txt"));
-    let text: String = lines.into_iter().map(|line| line + "\n").collect();
-    fs::write(&file, text).with_context(|| file.display().to_string())
+    let file = root.join(RELEASED_FILE);
+    let released = with_release(&read(&file)?, version, &lines)?;
+    fs::write(&file, released).with_context(|| file.display().to_string())
+}
+
+fn read(file: &Path) -> Result<String> {
+    fs::read_to_string(file).with_context(|| file.display().to_string())
+}
+
+/// Splits each line of the releases' listing into its first release and its promise.
+fn parse(released: &str) -> Result<Vec<(&str, &str)>> {
+    released
+        .lines()
+        .map(|line| {
+            line.split_once(' ').with_context(|| format!("{RELEASED_FILE}: {line:?} names no release"))
+        })
+        .collect()
+}
+
+/// Returns the releases' listing, followed by those of `lines` that no earlier release had.
+fn with_release(released: &str, version: &str, lines: &BTreeSet<String>) -> Result<String> {
+    let known: BTreeSet<_> = parse(released)?.into_iter().map(|(_, promise)| promise).collect();
+    let added = lines.iter().filter(|line| !known.contains(line.as_str()));
+    Ok(added.fold(released.to_owned(), |text, line| text + version + " " + line + "\n"))
 }
 
 pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
-    let read = |file: &Path| fs::read_to_string(file).with_context(|| file.display().to_string());
     let (mut current, json_dir) = generate(root, root, cargo, "-Dwarnings")?;
     current.lines.extend(read(&root.join(COMPATIBLE_CHANGES_FILE))?.lines().map(str::to_owned));
 
-    let mut files =
-        fs::read_dir(root.join(LISTINGS_DIR))?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
-    files.sort();
-    let mut count = 0;
-    for file in files {
-        let (version, released) = (file.file_stem().unwrap_or_default().display(), read(&file)?);
-        let broken = missing(released.lines(), &current);
-        eprintln!("    {version}: {} promises, {} broken", released.lines().count(), broken.len());
-        for line in &broken {
-            eprintln!("        was: {line}");
-            for similar in similar(line, &current.lines) {
-                eprintln!("        now: {similar}");
-            }
+    let released = read(&root.join(RELEASED_FILE))?;
+    let broken = missing(&released, &current)?;
+    eprintln!("    {} promises, {} broken", released.lines().count(), broken.len());
+    for (version, line) in &broken {
+        eprintln!("        since {version}: {line}");
+        for similar in similar(line, &current.lines) {
+            eprintln!("        now: {similar}");
         }
-        count += broken.len();
     }
     ensure!(
-        count == 0,
+        broken.is_empty(),
         "the public API differs from a release's, as listed above. Restore it, or add the old line to {COMPATIBLE_CHANGES_FILE} if no \
          program can notice the change"
     );
@@ -106,10 +119,12 @@ pub(crate) fn check(root: &Path, cargo: Command) -> Result<()> {
     Ok(())
 }
 
-/// Returns the released lines that are not in the current listing.
-fn missing<'a>(released: impl Iterator<Item = &'a str>, current: &Listing) -> Vec<&'a str> {
+/// Returns the released promises that are not in the current listing, each with its first release.
+fn missing<'a>(released: &'a str, current: &Listing) -> Result<Vec<(&'a str, &'a str)>> {
     let lines: BTreeSet<_> = current.lines.iter().map(|line| current.normalize(line)).collect();
-    released.filter(|line| !lines.contains(&current.normalize(line))).collect()
+    let mut promises = parse(released)?;
+    promises.retain(|(_, line)| !lines.contains(&current.normalize(line)));
+    Ok(promises)
 }
 
 /// Returns the current lines for the same item and the same kind of promise as `line`. There are none for a trait

@@ -43,11 +43,23 @@ fn listing_after(changes: &[(&str, &str)]) -> Listing {
 }
 
 fn broken_by(changes: &[(&str, &str)]) -> Vec<String> {
-    let released = listing_after(&[]);
-    missing(released.lines.iter().map(String::as_str), &listing_after(changes))
-        .into_iter()
-        .map(str::to_owned)
-        .collect()
+    let released = with_release("", "0.1.0", &listing_after(&[]).lines).unwrap();
+    let broken = missing(&released, &listing_after(changes)).unwrap();
+    broken.into_iter().map(|(_, line)| line.to_owned()).collect()
+}
+
+#[test]
+fn release_only_adds_lines_and_a_removed_item_names_its_first_release() {
+    let first = with_release("", "0.1.0", &listing_after(&[]).lines).unwrap();
+    // The second release lacks an item of the first, which must stay in the listing.
+    let second = with_release(&first, "0.1.1", &listing_after(&[("fn removed", "fn added")]).lines).unwrap();
+    let added = second.strip_prefix(&first).unwrap();
+    assert!(added.lines().all(|line| line.starts_with("0.1.1 lib::added ")), "{added}");
+
+    let broken = missing(&second, &listing_after(&[("pub fn removed() {}", "")])).unwrap();
+    let item = |(version, line): (&str, &str)| format!("{version} {}", line.split(' ').next().unwrap());
+    let items = BTreeSet::from_iter(broken.into_iter().map(item));
+    assert_eq!(Vec::from_iter(items), ["0.1.0 lib::removed", "0.1.1 lib::added"]);
 }
 
 #[test]
