@@ -138,7 +138,7 @@ impl AmqpAck {
         let window = Arc::clone(&self.ack_context.window);
         self.waiting = None;
         if self.ack_context.requeuer.may_republish()
-            && let Some(hold) = window.max_hold(self.delivered_at.elapsed(), delay)
+            && let Some(hold) = window.place_retry(self.delivered_at.elapsed(), delay)
         {
             let _turn = tokio::select! {
                 turn = sleep(hold).then(|()| self.ack_context.requeuer.turn()) => turn,

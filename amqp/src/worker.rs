@@ -155,19 +155,14 @@ impl AmqpWorker {
     }
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
-        let health = self.worker.health().clone();
-        let publisher = Arc::clone(&self.publisher);
-        let dead_letters = self.dead_letters.clone();
-        let expectations = self.expectations;
-        let worker = Some(Arc::clone(&self.worker));
         let (source, consumer) = AmqpConsumer::start_with(
             &self.config,
-            health,
-            publisher,
-            dead_letters,
-            expectations,
+            self.worker.health().clone(),
+            Arc::clone(&self.publisher),
+            self.dead_letters.clone(),
+            self.expectations,
             self.in_order,
-            worker,
+            Some(Arc::clone(&self.worker)),
         );
         self.worker.run_member(source, consumer, shutdown).await
     }

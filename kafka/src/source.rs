@@ -38,7 +38,7 @@ pub(crate) struct Epoch(pub(crate) u64);
 
 /// Identifies a delivery within an assignment.
 #[derive(Clone, Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct DeliveryRef {
     pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) offset: i64,
@@ -48,11 +48,11 @@ pub(crate) struct Ticket {
 #[derive(Debug)]
 pub(crate) enum Command {
     /// A delivery was dropped without being settled.
-    Dropped(Ticket),
+    Dropped(DeliveryRef),
     /// The worker has dropped the content of a delivery.
-    Offloaded(Ticket),
+    Offloaded(DeliveryRef),
     /// The worker needs that content again.
-    Refetch(Ticket, oneshot::Sender<Delivery>),
+    Refetch(DeliveryRef, oneshot::Sender<Delivery>),
     /// The result of the commit for one partition.
     Committed { tp: Arc<TopicPartition>, epoch: Epoch, next: NextOffset, error: Option<RDKafkaErrorCode> },
     /// The metadata thread's response: whether the broker responded, and which missing topics exist now.
@@ -82,7 +82,7 @@ pub(crate) struct AckSender(Arc<AckSenderInner>);
 
 #[derive(Debug)]
 struct AckSenderInner {
-    settled: Mutex<Vec<Ticket>>,
+    settled: Mutex<Vec<DeliveryRef>>,
     /// Whether capacity is short, so that offers to offload are accepted.
     is_crowded: AtomicBool,
     commands: Sender<Command>,
@@ -101,7 +101,7 @@ impl AckSender {
         self.0.is_crowded.store(is_crowded, Ordering::Relaxed);
     }
 
-    fn settled(&self) -> MutexGuard<'_, Vec<Ticket>> {
+    fn settled(&self) -> MutexGuard<'_, Vec<DeliveryRef>> {
         self.0.settled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -110,7 +110,7 @@ impl AckSender {
     /// A single settle does not wake the poll thread, because that would cost more than all other work for a message.
     /// The thread polls often enough for its commits, and is woken at [`WAKE_THRESHOLD`] so that a fast worker does
     /// not wait for it.
-    pub(crate) fn take_settled(&self) -> Vec<Ticket> {
+    pub(crate) fn take_settled(&self) -> Vec<DeliveryRef> {
         std::mem::take(&mut *self.settled())
     }
 }
@@ -118,7 +118,7 @@ impl AckSender {
 /// The handle that settles one message. Its offset is committed once all earlier messages are settled too.
 #[derive(Debug)]
 pub struct KafkaAck {
-    ticket: Option<Ticket>,
+    reference: Option<DeliveryRef>,
     round: Arc<DispatchRound>,
 }
 
@@ -135,8 +135,12 @@ impl DispatchRound {
         Arc::new(Self { assignment: Assignment::default(), acks })
     }
 
-    pub(crate) fn incoming(self: &Arc<Self>, delivery: Delivery, ticket: Ticket) -> Incoming<KafkaAck> {
-        let ack = KafkaAck { ticket: Some(ticket), round: Arc::clone(self) };
+    pub(crate) fn incoming(
+        self: &Arc<Self>,
+        delivery: Delivery,
+        reference: DeliveryRef,
+    ) -> Incoming<KafkaAck> {
+        let ack = KafkaAck { reference: Some(reference), round: Arc::clone(self) };
         Incoming { delivery, assignment: self.assignment.clone(), ack }
     }
 }
@@ -145,7 +149,7 @@ impl Ack for KafkaAck {
     fn settle(mut self) {
         let settled = {
             let mut settled = self.round.acks.settled();
-            settled.extend(self.ticket.take());
+            settled.extend(self.reference.take());
             settled.len()
         };
         if settled == WAKE_THRESHOLD {
@@ -159,12 +163,12 @@ impl Ack for KafkaAck {
 
     fn offload(&mut self) -> Option<Refetch> {
         let acks = &self.round.acks.0;
-        let ticket = self.ticket.as_ref().filter(|_| acks.is_crowded.load(Ordering::Relaxed))?.clone();
-        acks.commands.send(Command::Offloaded(ticket.clone())).ok()?;
+        let reference = self.reference.as_ref().filter(|_| acks.is_crowded.load(Ordering::Relaxed))?.clone();
+        acks.commands.send(Command::Offloaded(reference.clone())).ok()?;
         let acks = Arc::clone(acks);
         Some(Box::pin(async move {
             let (reply, content) = oneshot::channel();
-            acks.commands.send(Command::Refetch(ticket, reply)).ok()?;
+            acks.commands.send(Command::Refetch(reference, reply)).ok()?;
             content.await.ok()
         }))
     }
@@ -172,11 +176,11 @@ impl Ack for KafkaAck {
 
 impl Drop for KafkaAck {
     fn drop(&mut self) {
-        if let Some(ticket) = self.ticket.take() {
+        if let Some(reference) = self.reference.take() {
             // Cancel immediately, so that no later message of the partition is delivered before this one.
             self.round.assignment.closing.cancel();
             // If the send fails, the consumer has stopped and the broker will redeliver the message.
-            let _ = self.round.acks.0.commands.send(Command::Dropped(ticket));
+            let _ = self.round.acks.0.commands.send(Command::Dropped(reference));
         }
     }
 }
@@ -328,9 +332,9 @@ mod tests {
 
     fn incoming(offset: i64, acks: &AckSender) -> Incoming<KafkaAck> {
         let tp = Arc::new(TopicPartition { topic: "t".into(), partition: 0 });
-        let ticket = Ticket { tp, epoch: Epoch(1), offset };
+        let reference = DeliveryRef { tp, epoch: Epoch(1), offset };
         let delivery = Delivery::new(Position::in_log("t", 0, offset), None);
-        DispatchRound::new(acks.clone()).incoming(delivery, ticket)
+        DispatchRound::new(acks.clone()).incoming(delivery, reference)
     }
 
     fn source(len: usize) -> (KafkaSource, AckSender, Receiver<Command>) {
@@ -344,9 +348,9 @@ mod tests {
         let (_source, acks, received) = source(1);
         incoming(7, &acks).ack.settle();
         drop(incoming(8, &acks));
-        assert!(matches!(received.try_recv(), Ok(Command::Dropped(ticket)) if ticket.offset == 8));
+        assert!(matches!(received.try_recv(), Ok(Command::Dropped(reference)) if reference.offset == 8));
         assert!(received.try_recv().is_err());
-        let settled: Vec<_> = acks.take_settled().into_iter().map(|ticket| ticket.offset).collect();
+        let settled: Vec<_> = acks.take_settled().into_iter().map(|reference| reference.offset).collect();
         assert_eq!(settled, [7]);
         assert!(acks.take_settled().is_empty());
         // Many settles do wake the thread, because the worker could be waiting for capacity.

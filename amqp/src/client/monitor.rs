@@ -136,7 +136,7 @@ impl ConsumerState {
             if !window.has_at_risk() {
                 self.health.issue(IssueKind::DeliveryLimit).clear();
             }
-            if window.was_crowded() && stats.as_ref().is_none_or(|stats| stats.message_count() > 0) {
+            if window.take_was_crowded() && stats.as_ref().is_none_or(|stats| stats.message_count() > 0) {
                 let fix = match self.ack_context.requeuer.may_republish() {
                     true => "configure delay queues (`delays`)",
                     false => {

@@ -1,17 +1,22 @@
-//! Adapts the prefetch count to the broker's consumer timeout, and limits how many prefetch slots are held by
-//! messages that wait for a retry. It also tracks which deliveries are close to the delivery limit.
+//! Adapts the prefetch count to the broker's consumer timeout.
 //!
 //! The consumer timeout also runs for messages that wait in the prefetch buffer. So after a timeout the prefetch is
 //! reduced, and it grows back towards the configured value when the worker speeds up.
+//!
+//! Two related decisions share the window's state and its lock: `retries` limits the slots that waiting retries hold,
+//! and `delivery_limit` tracks the deliveries for which another requeue would be the last.
+
+mod delivery_limit;
+mod retries;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a message that waits for its retry may hold its prefetch slot when slots are scarce.
-const MAX_HOLD_WHEN_CROWDED: Duration = Duration::from_secs(1);
+pub(crate) use self::retries::RetryWait;
+use self::retries::WaitingRetries;
 
 /// The current prefetch count and the measurements that determine it.
 #[derive(Debug)]
@@ -30,10 +35,7 @@ struct WindowState {
     /// How many of the messages that the broker requeued after a consumer timeout are still unsettled. A quorum queue
     /// puts newly returned messages behind them, so resubscribing now would break the order.
     requeued: u16,
-    /// The number of messages that wait for their retry in this process.
-    waiting: usize,
-    /// The number of retries that had to give up their slot since the last call of `was_crowded`.
-    displaced: usize,
+    retries: WaitingRetries,
     /// The tags of the deliveries in flight that are close to the delivery limit.
     at_risk: BTreeSet<u64>,
 }
@@ -60,8 +62,7 @@ impl PrefetchWindow {
             settled: 0,
             since: Instant::now(),
             requeued: 0,
-            waiting: 0,
-            displaced: 0,
+            retries: WaitingRetries::default(),
             at_risk: BTreeSet::new(),
         }))
     }
@@ -87,16 +88,6 @@ impl PrefetchWindow {
         }
     }
 
-    /// Records a delivery that is close to the delivery limit.
-    pub(crate) fn mark_at_risk(&self, tag: u64) {
-        self.lock().at_risk.insert(tag);
-    }
-
-    /// Returns whether a delivery in flight is close to the delivery limit.
-    pub(crate) fn has_at_risk(&self) -> bool {
-        !self.lock().at_risk.is_empty()
-    }
-
     pub(crate) fn set_timeout(&self, timeout: Duration) {
         self.lock().timeout = timeout;
     }
@@ -119,7 +110,7 @@ impl PrefetchWindow {
     }
 
     /// Increases the prefetch count if the worker can handle at least twice as many messages, and returns whether it
-    /// did. The new count takes effect on the next channel. Called every few seconds.
+    /// did. The new count takes effect on the next channel. Each call also starts a new measurement of the rate.
     pub(crate) fn widen(&self) -> bool {
         let mut state = self.lock();
         let sustainable_size = state.sustainable_size();
@@ -130,42 +121,6 @@ impl PrefetchWindow {
         }
         state.reset_rate();
         can_grow
-    }
-
-    /// Decides where a message waits for a retry after `delay`, given that it was delivered `age` ago.
-    ///
-    /// Returns `None` if it can wait in this process. Otherwise returns how long it may stay before it must be
-    /// republished to the end of its queue, because slots are scarce or the consumer timeout would expire.
-    pub(crate) fn max_hold(&self, age: Duration, delay: Duration) -> Option<Duration> {
-        let mut state = self.lock();
-        if (state.waiting + 1) * 2 > state.current.into() {
-            state.displaced += 1;
-            return Some(MAX_HOLD_WHEN_CROWDED.min(delay));
-        }
-        let left = (state.timeout / 2).saturating_sub(age);
-        (delay > left).then_some(left)
-    }
-
-    /// Counts a message as waiting in this process until the returned guard is dropped.
-    pub(crate) fn wait(self: &Arc<Self>) -> RetryWait {
-        self.lock().waiting += 1;
-        RetryWait(Arc::clone(self))
-    }
-
-    /// Returns whether waiting retries have used all slots since the last call, concurrently or in turn.
-    pub(crate) fn was_crowded(&self) -> bool {
-        let mut state = self.lock();
-        state.waiting + std::mem::take(&mut state.displaced) >= state.current.into()
-    }
-}
-
-/// See [`PrefetchWindow::wait`].
-#[derive(Debug)]
-pub(crate) struct RetryWait(Arc<PrefetchWindow>);
-
-impl Drop for RetryWait {
-    fn drop(&mut self) {
-        self.0.lock().waiting -= 1;
     }
 }
 
@@ -197,30 +152,5 @@ mod tests {
         // Without a measured rate, the prefetch is halved.
         assert_eq!(window.record_timeout(SECOND * 10), 15);
         assert!(!window.widen());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn message_near_its_delivery_limit_is_at_risk_until_it_is_settled() {
-        let window = PrefetchWindow::new(100, SECOND * 1800);
-        window.mark_at_risk(7);
-        window.record_settled(1..7);
-        assert!(window.has_at_risk());
-        window.record_settled(7..8);
-        assert!(!window.has_at_risk());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn retries_hold_at_most_half_the_prefetch_and_half_the_consumer_timeout() {
-        let window = Arc::new(PrefetchWindow::new(4, SECOND * 60));
-        assert_eq!(window.max_hold(SECOND, SECOND * 20), None);
-        assert_eq!(window.max_hold(SECOND * 10, SECOND * 300), Some(SECOND * 20));
-        assert_eq!(window.max_hold(SECOND * 100, SECOND * 10), Some(Duration::ZERO));
-        let waiting = [window.wait(), window.wait()];
-        assert_eq!(window.max_hold(SECOND, SECOND * 20), Some(MAX_HOLD_WHEN_CROWDED));
-        assert!(!window.was_crowded());
-        let more = [window.wait(), window.wait()];
-        assert!(window.was_crowded());
-        drop((waiting, more));
-        assert_eq!(window.max_hold(SECOND, SECOND * 20), None);
     }
 }

@@ -30,13 +30,22 @@ macro_rules! implement {
                 if let Ok(acquired) = tokio::time::timeout(self.limit, &mut acquire).await {
                     return acquired;
                 }
-                // A busy pool has no idle connections, and the step keeps its position in the queue.
-                let idle = std::iter::from_fn(|| self.pool.try_acquire()).take(self.pool.num_idle());
-                let has_closed_any = !Vec::from_iter(idle.map(PoolConnection::detach)).is_empty();
-                if has_closed_any || self.pool.size() < self.pool.options().get_max_connections() {
+                let has_closed_any = self.close_idle_connections();
+                let may_connect = self.pool.size() < self.pool.options().get_max_connections();
+                // Starting again drops the connection whose ping hangs. If the pool is only busy, it has no idle
+                // connections and can't open any, and the step keeps its position in the pool's queue.
+                if has_closed_any || may_connect {
                     acquire = Box::pin(self.pool.acquire());
                 }
                 acquire.await
+            }
+
+            /// Closes the idle connections without pinging them, and returns whether there were any.
+            fn close_idle_connections(&self) -> bool {
+                let idle = std::iter::from_fn(|| self.pool.try_acquire()).take(self.pool.num_idle());
+                // Detaching frees a connection's slot in the pool, and dropping it closes its socket.
+                let detached: Vec<_> = idle.map(PoolConnection::detach).collect();
+                !detached.is_empty()
             }
 
             /// Does what a drop does, but closes the connection if sqlx's ping gets no response.

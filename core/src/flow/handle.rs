@@ -163,7 +163,7 @@ struct Recorder<'a> {
     /// A batch records the results of its messages after its own commit.
     has_run_in_batch: bool,
     /// Whether bisection has left the message by itself.
-    is_half: bool,
+    is_from_bisection: bool,
     /// When the attempt began, if it takes the place of a batch.
     single_since: Option<Duration>,
 }
@@ -175,14 +175,14 @@ impl<'a> Recorder<'a> {
             flow,
             message,
             has_run_in_batch: matches!(lease.batch_role, BatchRole::Ran(_)),
-            is_half: matches!(lease.batch_role, BatchRole::Isolated),
+            is_from_bisection: matches!(lease.batch_role, BatchRole::Isolated),
             single_since: is_single.then(|| flow.clock.monotonic()),
         }
     }
 
     fn record(self, end: AttemptEnd<'_>) {
         if let Some(began) = self.single_since {
-            end.record_single(self.flow, self.message, began, self.is_half);
+            end.record_single(self.flow, self.message, began, self.is_from_bisection);
         }
         end.record_for_endpoint(self.flow, self.message);
         if !self.has_run_in_batch {

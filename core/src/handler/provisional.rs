@@ -29,7 +29,7 @@ pub(crate) struct Provisional {
     pub(crate) begun: Mutex<Option<AnyTx>>,
 }
 
-/// The state that the provisional claims of one lookup share.
+/// A *series* is the provisional claims that one lookup has granted. This is the state that they share.
 #[derive(Debug)]
 pub(crate) struct Series {
     /// The offsets of its messages. The worker's markers cover them while the series lives.

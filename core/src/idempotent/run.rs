@@ -256,25 +256,31 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         };
         let work =
             async { work(lease.claim().clone(), lease.steps()).await.map(to_effect).map_err(RunError::Work) };
-        let work_result = tokio::select! {
+        let caught = tokio::select! {
             biased;
-            work_result = AssertUnwindSafe(work).catch_unwind() => work_result,
+            caught = AssertUnwindSafe(work).catch_unwind() => caught,
             () = lease.held.lost.raised() => Ok(Err(RunError::Unsettled(Unsettled::LeaseLost))),
         };
-        let result = match work_result {
-            Ok(Ok((value, Ok(effect)))) => {
-                return store_completion(&self.flow, Completion::new(lease, effect, None))
-                    .await
-                    .map(|()| Answer::Ran(value));
+        let work_result = match caught {
+            Ok(work_result) => work_result,
+            Err(panic) => {
+                lease.release().await;
+                std::panic::resume_unwind(panic)
             }
-            // The result can't be replayed, but this caller still gets it.
-            Ok(Ok((value, Err(_)))) if !lease.is_enforced() => Ok(Ok(Answer::Ran(value))),
-            Ok(Ok((_, Err(category)))) => Ok(Err(RunError::Result(category))),
-            Ok(Err(error)) => Ok(Err(error)),
-            Err(panic) => Err(panic),
         };
+        let result = match work_result {
+            Ok((value, Ok(effect))) => {
+                let completion = Completion::new(lease, effect, None);
+                return store_completion(&self.flow, completion).await.map(|()| Answer::Ran(value));
+            }
+            // The work succeeded, but its result can't be serialized. Outside `Enforce`, this caller still gets it.
+            Ok((value, Err(_))) if !lease.is_enforced() => Ok(Answer::Ran(value)),
+            Ok((_, Err(category))) => Err(RunError::Result(category)),
+            Err(error) => Err(error),
+        };
+        // No outcome is stored, so the next call runs the work again.
         lease.release().await;
-        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        result
     }
 }
 

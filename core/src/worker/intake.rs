@@ -34,42 +34,12 @@ pub(super) async fn run_intake(
     lanes: Lanes,
     tasks: Spawner,
 ) {
-    let stored_dispatcher = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
-    let queues = Arc::new(TaskQueues::new());
-    let unordered = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
-    let gate = shared.order_rule.orders_by_key().then(|| KeyGate::start(shared, &tasks, &unordered));
-    let mut arrived = Vec::new();
-    let mut ordered = Vec::new();
-    let mut missing_keys = MissingKeys::new(&shared.health, lanes == Lanes::Key);
-    let mut route = |arrived: &mut Vec<ErasedIncoming>, unordered: &Arc<Unordered>| {
-        let mut gated = Vec::with_capacity(gate.as_ref().map_or(0, |_| arrived.len()));
-        let route_to_lane = |item: InFlight| {
-            let lane = match item.message.queued() {
-                Some(entry) => entry.run.lane.map(LaneId::from_run),
-                None => {
-                    let lane = shared.order_rule.lane_id(lanes, &item.message.delivery);
-                    missing_keys.observe(item.message.delivery.position().source(), lane.is_some());
-                    lane
-                }
-            };
-            let Some(lane) = lane else { return Some(item) };
-            let next = if gate.is_some() && lane.is_record_key() { &mut gated } else { &mut ordered };
-            next.push((lane, item));
-            None
-        };
-        unordered.receive(InFlight::receive(shared, arrived).into_iter().filter_map(route_to_lane).collect());
-        if let Some(gate) = &gate {
-            gate.receive(gated);
-        }
-        for id in queues.push(ordered.drain(..)) {
-            tasks.spawn(lane::process(Arc::clone(shared), Arc::clone(&queues), id, None));
-        }
-    };
+    let mut router = Router::new(shared, lanes, &tasks);
     loop {
         let mut next = tokio::select! {
             biased;
-            Some(1..) = async { Some(stored.as_mut()?.recv_many(&mut arrived, usize::MAX).await) } => {
-                route(&mut arrived, &stored_dispatcher);
+            Some(1..) = async { Some(stored.as_mut()?.recv_many(&mut router.arrived, usize::MAX).await) } => {
+                router.route(Origin::Store);
                 continue;
             }
             next = async {
@@ -82,16 +52,100 @@ pub(super) async fn run_intake(
         // limit.
         while let Some(Some(incoming)) = next {
             capacity = capacity - Amount::of_one(incoming.message.delivery.footprint());
-            arrived.push(incoming);
-            next = if capacity.is_used_up() || arrived.len() == MAX_BATCH { None } else { source.try_next() };
+            router.arrived.push(incoming);
+            next = if capacity.is_used_up() || router.arrived.len() == MAX_BATCH {
+                None
+            } else {
+                source.try_next()
+            };
         }
-        let is_full = arrived.len() == MAX_BATCH;
+        let is_full = router.arrived.len() == MAX_BATCH;
         let has_ended = matches!(next, Some(None));
-        route(&mut arrived, &unordered);
+        router.route(Origin::Source);
         if has_ended {
             return;
         }
         // Yield, so that a source that is always ready does not starve other tasks.
         if is_full { tokio::task::yield_now().await } else { tokio::task::coop::consume_budget().await }
+    }
+}
+
+/// Where the deliveries of one round come from.
+#[derive(Clone, Copy)]
+enum Origin {
+    Source,
+    Store,
+}
+
+/// Passes each delivery to the executor that its order requires.
+struct Router<'a> {
+    shared: &'a Arc<Shared>,
+    lanes: Lanes,
+    tasks: &'a Spawner,
+    missing_keys: MissingKeys<'a>,
+    /// The deliveries of this round that go to lanes. It is a field only so that its memory is reused.
+    ordered: Vec<(LaneId, InFlight)>,
+    /// The deliveries of this round.
+    arrived: Vec<ErasedIncoming>,
+    gate: Option<KeyGate>,
+    unordered: Arc<Unordered>,
+    queues: Arc<TaskQueues<LaneId, InFlight>>,
+    /// Runs the unordered messages from the store.
+    stored_dispatcher: Arc<Unordered>,
+}
+
+impl<'a> Router<'a> {
+    fn new(shared: &'a Arc<Shared>, lanes: Lanes, tasks: &'a Spawner) -> Self {
+        let stored_dispatcher = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
+        let queues = Arc::new(TaskQueues::new());
+        let unordered = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
+        let gate = shared.order_rule.orders_by_key().then(|| KeyGate::start(shared, tasks, &unordered));
+        let missing_keys = MissingKeys::new(&shared.health, lanes == Lanes::Key);
+        Self {
+            shared,
+            lanes,
+            tasks,
+            missing_keys,
+            ordered: Vec::new(),
+            arrived: Vec::new(),
+            gate,
+            unordered,
+            queues,
+            stored_dispatcher,
+        }
+    }
+
+    /// Routes the deliveries in `arrived`, and empties it.
+    fn route(&mut self, origin: Origin) {
+        let mut gated = Vec::with_capacity(if self.gate.is_some() { self.arrived.len() } else { 0 });
+        let mut unordered = Vec::new();
+        for item in InFlight::receive(self.shared, &mut self.arrived) {
+            match self.lane_of(&item) {
+                None => unordered.push(item),
+                Some(lane) if self.gate.is_some() && lane.is_record_key() => gated.push((lane, item)),
+                Some(lane) => self.ordered.push((lane, item)),
+            }
+        }
+        match origin {
+            Origin::Source => self.unordered.receive(unordered),
+            Origin::Store => self.stored_dispatcher.receive(unordered),
+        }
+        if let Some(gate) = &self.gate {
+            gate.receive(gated);
+        }
+        // Only a lane that was idle needs a new task.
+        for id in self.queues.push(self.ordered.drain(..)) {
+            self.tasks.spawn(lane::process(Arc::clone(self.shared), Arc::clone(&self.queues), id, None));
+        }
+    }
+
+    /// Returns the lane of `item`, and notes a delivery that lacks the key by which it should be ordered.
+    fn lane_of(&mut self, item: &InFlight) -> Option<LaneId> {
+        if let Some(entry) = item.message.queued() {
+            return entry.run.lane.map(LaneId::from_run);
+        }
+        let lane = self.shared.order_rule.lane_id(self.lanes, &item.message.delivery);
+        self.missing_keys.observe(item.message.delivery.position().source(), lane.is_some());
+        lane
     }
 }

@@ -174,9 +174,9 @@ impl ConsumerState {
         let mut next = self.commands.recv_timeout(wait).ok();
         while let Some(command) = next {
             match command {
-                Command::Dropped(ticket) => self.ledger.dropped(&ticket, now(), self.limits.drain),
-                Command::Offloaded(ticket) => self.ledger.offloaded(&ticket),
-                Command::Refetch(ticket, reply) => self.ledger.refetch(&ticket, reply),
+                Command::Dropped(reference) => self.ledger.dropped(&reference, now(), self.limits.drain),
+                Command::Offloaded(reference) => self.ledger.offloaded(&reference),
+                Command::Refetch(reference, reply) => self.ledger.refetch(&reference, reply),
                 Command::Committed { tp, epoch, next, error } => self.committed(&tp, epoch, next, error),
                 Command::Metadata { is_reachable, found_topics } => {
                     self.metadata_pending = false;

@@ -21,7 +21,7 @@ use crate::offsets::NextOffset;
 use crate::offsets::batches::PartitionBatches;
 use crate::offsets::partition::{Partition, StartCheck};
 use crate::offsets::sharing::Sharing;
-use crate::source::{AckSender, Epoch, KafkaAck, Ticket, TopicPartition};
+use crate::source::{AckSender, DeliveryRef, Epoch, KafkaAck, TopicPartition};
 
 /// A list of topic names and partition numbers.
 pub(crate) type PartitionList = [(String, i32)];
@@ -226,39 +226,43 @@ impl Ledger {
 
     /// Records the deliveries that were settled since the last call.
     pub(crate) fn apply_settled(&mut self) {
-        for ticket in self.acks.take_settled() {
-            self.settled(&ticket);
+        for reference in self.acks.take_settled() {
+            self.settled(&reference);
         }
     }
 
-    /// Applies `update` to the partition of `ticket`, unless its epoch has ended.
-    fn update_live<T>(&mut self, ticket: &Ticket, update: impl FnOnce(&mut Partition) -> T) -> Option<T> {
-        let TopicPartition { topic, partition } = &*ticket.tp;
+    /// Applies `update` to the partition of `reference`, unless its epoch has ended.
+    fn update_live<T>(
+        &mut self,
+        reference: &DeliveryRef,
+        update: impl FnOnce(&mut Partition) -> T,
+    ) -> Option<T> {
+        let TopicPartition { topic, partition } = &*reference.tp;
         self.update_partition(topic, *partition, |partition| {
-            (partition.epoch == ticket.epoch).then(|| update(partition))
+            (partition.epoch == reference.epoch).then(|| update(partition))
         })?
     }
 
-    fn settled(&mut self, ticket: &Ticket) {
+    fn settled(&mut self, reference: &DeliveryRef) {
         let now = self.now;
-        if self.update_live(ticket, |partition| partition.settled(ticket.offset, now)).is_none() {
+        if self.update_live(reference, |partition| partition.settled(reference.offset, now)).is_none() {
             metrics::counter!(names::STALE_SETTLES).increment(1);
         }
     }
 
     /// Records that the worker has dropped the content of a delivery.
-    pub(crate) fn offloaded(&mut self, ticket: &Ticket) {
-        self.update_live(ticket, |partition| partition.offload(ticket.offset));
+    pub(crate) fn offloaded(&mut self, reference: &DeliveryRef) {
+        self.update_live(reference, |partition| partition.offload(reference.offset));
     }
 
     /// Records that the worker needs the content of an offloaded delivery.
-    pub(crate) fn refetch(&mut self, ticket: &Ticket, reply: oneshot::Sender<Delivery>) {
-        self.update_live(ticket, |partition| partition.offloaded.request(ticket.offset, reply));
+    pub(crate) fn refetch(&mut self, reference: &DeliveryRef, reply: oneshot::Sender<Delivery>) {
+        self.update_live(reference, |partition| partition.offloaded.request(reference.offset, reply));
     }
 
     /// Records that a delivery was dropped without being settled.
-    pub(crate) fn dropped(&mut self, ticket: &Ticket, now: Duration, drain_timeout: Duration) {
-        self.update_live(ticket, |partition| partition.dropped(ticket.offset, now, drain_timeout));
+    pub(crate) fn dropped(&mut self, reference: &DeliveryRef, now: Duration, drain_timeout: Duration) {
+        self.update_live(reference, |partition| partition.dropped(reference.offset, now, drain_timeout));
     }
 
     /// Moves [recalled](super::partition) deliveries back to their partition's backlog, once their redelivery is due.

@@ -19,7 +19,7 @@ use crate::client::commit::OffsetCommit;
 use crate::offsets::lag::{Lag, LagSample};
 use crate::offsets::offloaded::Offloaded;
 use crate::offsets::{NextOffset, OffsetTracker, Received};
-use crate::source::{AckSender, DispatchRound, Epoch, KafkaAck, Ticket, TopicPartition};
+use crate::source::{AckSender, DeliveryRef, DispatchRound, Epoch, KafkaAck, TopicPartition};
 
 /// A delivery that was dropped unsettled is redelivered after this time.
 const REDELIVERY_DELAY: Duration = Duration::from_secs(1);
@@ -278,8 +278,8 @@ impl Partition {
         let size = delivery.size();
         self.waiting_bytes = self.waiting_bytes.saturating_sub(size);
         self.add_in_flight(size, now);
-        let ticket = Ticket { tp: self.tp.clone(), epoch: self.epoch, offset };
-        Some(self.round.incoming(delivery, ticket))
+        let reference = DeliveryRef { tp: self.tp.clone(), epoch: self.epoch, offset };
+        Some(self.round.incoming(delivery, reference))
     }
 
     pub(crate) fn settled(&mut self, offset: i64, now: Duration) {

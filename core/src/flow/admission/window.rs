@@ -203,13 +203,13 @@ impl State {
     }
 
     fn record_snooze(&mut self, scope: &Scope, snooze: Snooze, now: Duration) -> bool {
-        let Snooze { began, delay, is_again, has_one_key } = snooze;
-        if is_again {
+        let Snooze { began, delay, has_snoozed_before, has_one_key } = snooze;
+        if has_snoozed_before {
             self.snoozed_again_at = Some(now);
         }
         let is_throttled = self.is_throttled(now);
         let suggests_throttling =
-            if is_again { is_throttled && !has_one_key } else { !self.blames_keys(now) };
+            if has_snoozed_before { is_throttled && !has_one_key } else { !self.blames_keys(now) };
         // Calls that were in flight together count once.
         if suggests_throttling && began >= self.shrunk_at && self.concurrency > 0 {
             if self.limit == Some(1) {
@@ -287,7 +287,7 @@ pub(in crate::flow) struct Snooze {
     pub(in crate::flow) began: Duration,
     pub(in crate::flow) delay: Duration,
     /// Whether it has snoozed before: unchanged, as part of a bisected batch, or each of its keys by itself.
-    pub(in crate::flow) is_again: bool,
+    pub(in crate::flow) has_snoozed_before: bool,
     pub(in crate::flow) has_one_key: bool,
 }
 

@@ -196,7 +196,7 @@ pub(crate) async fn run(
     let mut repeats = 0;
     while members.first().is_some_and(|first| can_join_batch(first.claimed)) {
         let mut batch = form_batch(flow, &mut members, order);
-        let is_half = batch
+        let is_from_bisection = batch
             .last()
             .is_some_and(|last| matches!(last.claimed, Ok(Lease { batch_role: BatchRole::Last, .. })));
         if repeats == 0
@@ -205,10 +205,11 @@ pub(crate) async fn run(
             batch_slot.record_call();
         }
         // A lone message must be able to wait in place too, or the batches that have waited would always pass it.
-        let min_len = if batch_slot.is_some() && !is_half && flow.batches.window.is_shrunk() { 1 } else { 2 };
+        let min_len =
+            if batch_slot.is_some() && !is_from_bisection && flow.batches.window.is_shrunk() { 1 } else { 2 };
         if batch.len() < min_len || flow.tx.has_stopped_sharing.load(Ordering::Relaxed) {
             if let Some(first) = members.first_mut() {
-                first.set_role(if is_half { BatchRole::Isolated } else { BatchRole::Single });
+                first.set_role(if is_from_bisection { BatchRole::Isolated } else { BatchRole::Single });
             }
             return false;
         }
@@ -224,7 +225,8 @@ pub(crate) async fn run(
         let now = flow.clock.monotonic();
         let earlier_repeats = std::mem::take(&mut repeats);
         if let BatchEnd::Refused(ran, cause, snooze) = end {
-            let refusal = Refusal { snooze, began, is_half, repeats: earlier_repeats, order, search };
+            let refusal =
+                Refusal { snooze, began, is_from_bisection, repeats: earlier_repeats, order, search };
             let next = Box::pin(refusal.decide(flow, &batch, batch_slot.as_deref_mut())).await;
             until.iter_mut().for_each(|until| **until += flow.clock.monotonic().saturating_sub(now));
             end = match next {
@@ -299,7 +301,8 @@ pub(crate) async fn run(
             }
             // If a half timed out too, stop bisecting: the remaining halves together could exceed the broker's
             // deadline.
-            let stops_bisecting = is_half && flow.clock.monotonic() >= began + flow.policy.time_limit();
+            let stops_bisecting =
+                is_from_bisection && flow.clock.monotonic() >= began + flow.policy.time_limit();
             bisect(&mut batch, stops_bisecting);
         }
         if !is_healthy && until.as_ref().is_some_and(|until| flow.clock.monotonic() >= **until) {

@@ -40,23 +40,26 @@ impl AttemptEnd<'_> {
         endpoint.record_failure(key, error.as_deref().unwrap_or("the handler asked for a retry"));
     }
 
-    /// Records a run, which `began` at this time, of a message that could not join a batch or was isolated from one.
+    /// Tells the batch window and the search for failing keys about a message that ran in place of a batch.
+    ///
+    /// `is_from_bisection` is true if bisecting a batch has isolated the message, and false if it could not join one.
     pub(in crate::flow) fn record_single(
         &self,
         flow: &Flow,
         message: &Message,
         began: Duration,
-        is_half: bool,
+        is_from_bisection: bool,
     ) {
         let Some(key) = message.dedup_key() else { return };
         match self {
             Self::Succeeded => batch::record_success(flow, [key], began, /* is_repeat */ false),
             Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {
                 if let AttemptError::Postponed(delay) = error {
-                    let is_again = is_half || flow.batches.searches.were_all_refused([key]);
-                    flow.batches
-                        .window
-                        .record_snooze(flow, Snooze { began, delay: *delay, is_again, has_one_key: true });
+                    // A message that keeps snoozing suggests a cause in its own key, and not a throttle.
+                    let has_snoozed_before =
+                        is_from_bisection || flow.batches.searches.were_all_refused([key]);
+                    let snooze = Snooze { began, delay: *delay, has_snoozed_before, has_one_key: true };
+                    flow.batches.window.record_snooze(flow, snooze);
                 }
                 flow.batches.searches.record_refusal(key);
             }

@@ -10,6 +10,7 @@
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::fences::COUNTER_BITS;
 use crate::claim::{Counters, Ended, EndedBy, Fence, Phase, Record, Token};
@@ -111,6 +112,20 @@ pub(super) fn decode_key(bytes: &[u8]) -> Option<DedupKey> {
     ))
 }
 
+/// The fields that every short value has after its flags, in their stored order. Times are in microseconds.
+#[derive(Serialize, Deserialize)]
+struct FixedFields {
+    expires_at: u64,
+    /// From the outcome to the expiry. It is in seconds if the flag [`IN_SECONDS`] is set.
+    retention: u64,
+    /// From the first claim to the outcome.
+    duration: u64,
+    /// The two parts of the [fencing token](super::fences), which are shorter when they are encoded separately.
+    epoch: u64,
+    claim_number: u64,
+    token: Token,
+}
+
 /// Returns the short value of `record`, or `None` if it is not an ordinary completed record.
 pub(super) fn encode_value(record: &Record) -> Option<Vec<u8>> {
     let Record { phase, fingerprint, counters, generation, fence, first_at, expires_at, ended } = record;
@@ -126,21 +141,22 @@ pub(super) fn encode_value(record: &Record) -> Option<Vec<u8>> {
     let retention = expires_at.as_micros().wrapping_sub(at.as_micros());
     let in_seconds = retention.is_multiple_of(MICROS_PER_SECOND);
     let flag = |flag, is_set| if is_set { flag } else { 0 };
-    let fixed = (
-        SHORT
-            | flag(HAS_FINGERPRINT, fingerprint.is_some())
-            | flag(HAS_HISTORY, has_history)
-            | flag(HAS_RESULT, result.is_some())
-            | flag(IN_SECONDS, in_seconds),
-        expires_at.as_micros(),
-        if in_seconds { retention / MICROS_PER_SECOND } else { retention },
-        at.as_micros().wrapping_sub(first_at.as_micros()),
-        fence.get() >> COUNTER_BITS,
-        fence.get() & ((1 << COUNTER_BITS) - 1),
+    let flags = SHORT
+        | flag(HAS_FINGERPRINT, fingerprint.is_some())
+        | flag(HAS_HISTORY, has_history)
+        | flag(HAS_RESULT, result.is_some())
+        | flag(IN_SECONDS, in_seconds);
+    let fixed = FixedFields {
+        expires_at: expires_at.as_micros(),
+        retention: if in_seconds { retention / MICROS_PER_SECOND } else { retention },
+        duration: at.as_micros().wrapping_sub(first_at.as_micros()),
+        epoch: fence.get() >> COUNTER_BITS,
+        claim_number: fence.get() & ((1 << COUNTER_BITS) - 1),
         token,
-    );
+    };
     let result = result.unwrap_or_default();
-    let mut bytes = postcard::to_extend(&fixed, Vec::with_capacity(TYPICAL_LEN + result.len())).ok()?;
+    let mut bytes =
+        postcard::to_extend(&(flags, fixed), Vec::with_capacity(TYPICAL_LEN + result.len())).ok()?;
     if let Some(fingerprint) = fingerprint {
         bytes = postcard::to_extend(fingerprint, bytes).ok()?;
     }
@@ -162,8 +178,8 @@ pub(super) fn decode_value(mut value: &[u8]) -> Option<Record> {
     let rest = &mut value;
     let flags = take_flags(rest)?;
     let has = |flag: u8| flags & flag != 0;
-    let ([expires_at, retention, duration, epoch, number], token): ([u64; 5], Token) = take(rest)?;
-    let fence = Fence::new(epoch << COUNTER_BITS | number);
+    let FixedFields { expires_at, retention, duration, epoch, claim_number, token } = take(rest)?;
+    let fence = Fence::new(epoch << COUNTER_BITS | claim_number);
     let fingerprint = if has(HAS_FINGERPRINT) { Some(take(rest)?) } else { None };
     let (counters, generation, attempt) =
         if has(HAS_HISTORY) { take(rest)? } else { (Counters::default(), fence, 1) };
@@ -171,11 +187,8 @@ pub(super) fn decode_value(mut value: &[u8]) -> Option<Record> {
         true => StoredResult::Kept(Bytes::copy_from_slice(rest)),
         false => rest.is_empty().then_some(StoredResult::None)?,
     };
-    let at = expires_at.wrapping_sub(retention.checked_mul(if has(IN_SECONDS) {
-        MICROS_PER_SECOND
-    } else {
-        1
-    })?);
+    let retention_unit = if has(IN_SECONDS) { MICROS_PER_SECOND } else { 1 };
+    let at = expires_at.wrapping_sub(retention.checked_mul(retention_unit)?);
     Some(Record {
         phase: Phase::Completed(Outcome { result, at: Timestamp::from_micros(at), attempt }),
         fingerprint,

@@ -57,7 +57,8 @@ pub(in crate::worker) enum Resume {
     InLane(Option<Disposition>),
 }
 
-/// Blocks the later messages of a key until it is dropped. It belongs to a message, or to the key's own lane.
+/// A *ticket* is the right to run an ordering key, and blocks the later messages of that key until it is dropped. It
+/// belongs to a message, or to the key's own lane.
 pub(in crate::worker) struct KeyTicket {
     events: UnboundedSender<Event>,
     key: usize,

@@ -37,7 +37,7 @@ fn millis(millis: u64) -> Duration {
 }
 
 fn snooze(began: Duration) -> Snooze {
-    Snooze { began, delay: millis(DELAY), is_again: false, has_one_key: false }
+    Snooze { began, delay: millis(DELAY), has_snoozed_before: false, has_one_key: false }
 }
 
 impl Case {
@@ -72,7 +72,9 @@ impl Case {
             SnoozesWithOneKey => {
                 _ = state.record_snooze(scope, Snooze { has_one_key: true, ..snooze(*now) }, *now)
             }
-            SnoozesAgain => _ = state.record_snooze(scope, Snooze { is_again: true, ..snooze(*now) }, *now),
+            SnoozesAgain => {
+                _ = state.record_snooze(scope, Snooze { has_snoozed_before: true, ..snooze(*now) }, *now)
+            }
         }
     }
 

@@ -1,4 +1,5 @@
-//! Replaces provisional claims with ordinary ones, after their transaction was rolled back or could not begin.
+//! To *promote* a provisional claim is to replace it with an ordinary one, which has a record that can count attempts.
+//! That is needed after its transaction was rolled back or could not begin.
 
 use std::time::Duration;
 

@@ -34,7 +34,7 @@ pub(super) struct Refusal {
     pub(super) snooze: Option<Duration>,
     pub(super) began: Duration,
     /// Whether the batch is a half of a bisected one.
-    pub(super) is_half: bool,
+    pub(super) is_from_bisection: bool,
     /// How often it has already waited in place and run again.
     pub(super) repeats: u32,
     pub(super) order: Order,
@@ -83,15 +83,15 @@ impl Refusal {
             return if batch.len() > 1 && may_search() { Next::Bisect } else { Next::Wait };
         };
         let delay = delay.max(MIN_SNOOZE);
-        let is_again = self.is_half || self.repeats > 0 || keys.were_all_refused;
-        let snooze = Snooze { began: self.began, delay, is_again, has_one_key: keys.is_single };
+        let has_snoozed_before = self.is_from_bisection || self.repeats > 0 || keys.were_all_refused;
+        let snooze = Snooze { began: self.began, delay, has_snoozed_before, has_one_key: keys.is_single };
         let may_be_throttled = batch_slot.is_some() && window.record_snooze(flow, snooze);
 
         // With `recover`, a crash during a wait in place would look like one in the handler.
         let may_wait_in_place =
             batch_slot.is_some() && (may_be_throttled || is_too_old(flow, batch)) && !flow.recovers();
         let may_repeat =
-            may_wait_in_place && !self.is_half && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
+            may_wait_in_place && !self.is_from_bisection && self.repeats < MAX_REPEATS && delay <= MAX_PAUSE;
         // Half of the delay counts as having waited, because a handler may lengthen its snoozes.
         let has_waited = age(flow, batch) >= call_time + delay / 2;
         let next = if may_repeat && !is_too_old(flow, batch) {

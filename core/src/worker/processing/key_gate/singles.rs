@@ -4,6 +4,17 @@
 //! Under load, slots are freed one at a time, and each claim call costs a round trip. An inbox usually has more slots
 //! than connections, so keys that would only queue for a connection wait here instead, and share one call.
 //!
+//! **When a key starts.** A key starts as soon as it has a slot, unless its handler commits on a database server, and
+//! fewer than half of the handlers' slots are granted to keys that have not started. In that case the granted keys
+//! *linger*, and then start together. Counted from the first grant, they linger:
+//!
+//! 1. for [`SLOT_LINGER`] if other keys are waiting for slots, which may be free by then;
+//! 2. beyond that, for as long as all their partitions have a backlog for connections anyway, which is checked again
+//!    after each [`SLOT_LINGER`];
+//! 3. never for longer than [`BACKLOG_LINGER`].
+//!
+//! So on an idle consumer, a key does not linger at all.
+//!
 //! Invariants:
 //!
 //! - A ready key gets a slot as soon as its own lane would.
@@ -88,7 +99,7 @@ impl Singles {
         }
     }
 
-    /// Returns when to check again, if the granted keys should wait for more keys to share their claim.
+    /// Returns when to check again if the granted keys should linger, by the rules at the top of this file.
     fn linger(&mut self, keys: &Keys, now: Duration) -> Option<Duration> {
         let count = self.granted.len();
         let max = keys.shared.handlers / 2;
@@ -99,9 +110,10 @@ impl Singles {
         if !self.slot_requests.is_empty() && now < start + SLOT_LINGER {
             return Some(start + SLOT_LINGER);
         }
+        let has_time = now < start + BACKLOG_LINGER;
+        let keeps_lingering = count < MAX_CLAIM_BATCH && has_time && self.can_claim_later(keys, now);
         // The gate is not told when a lane or another consumer frees a connection, so it polls.
-        (count < MAX_CLAIM_BATCH && now < start + BACKLOG_LINGER && self.can_claim_later(keys, now))
-            .then_some(now + SLOT_LINGER)
+        keeps_lingering.then_some(now + SLOT_LINGER)
     }
 
     /// Returns whether a later claim would start the granted keys just as early.

@@ -1,4 +1,6 @@
 //! Moves the messages of held keys out of a lane and into the store.
+//!
+//! Such a message is a *follower*: it has not failed, but an earlier message of its ordering key waits in the store.
 
 use std::collections::{HashSet, VecDeque};
 

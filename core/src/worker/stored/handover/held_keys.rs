@@ -1,7 +1,12 @@
 //! The worker's cache of the ordering keys that have a message waiting in the store.
 //!
 //! It must contain every such key of the worker's partitions. It may contain others, because the store refuses a
-//! follower whose key is not blocked.
+//! [follower](super::followers) whose key is not blocked.
+//!
+//! The worker adds the keys that it blocks itself. The keys that a partition's previous owner has left come from a
+//! *load*, which reads all blocked keys from the store. Loads run one at a time, and are numbered. Each key carries the
+//! number of the latest load that had started when the key was last known to be blocked, so a load ends by removing the
+//! keys with a lower number than its own.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -20,17 +25,28 @@ const MAX_ASSIGNMENTS: usize = 10_000;
 /// A partition with this many active assignments has a source that creates one for each delivery, and ends none.
 const MAX_OVERLAPPING: usize = 4;
 
+/// Only `last_load` is held across an await, and while another lock is taken.
 #[derive(Default)]
 pub(in crate::worker) struct HeldKeys {
-    /// Each order hash, with the value of `started_loads` when it was last known to be blocked.
-    orders: Mutex<HashMap<u64, u64>>,
+    /// The order hash of each key, with the number of a load.
+    orders: Mutex<HashMap<u64, LoadNumber>>,
     /// The size of `orders`, which healthy traffic reads without the lock.
     len: AtomicUsize,
-    /// The assignments during which the keys were loaded, each with a position in its partition.
+    /// The assignments that need no further load, each with a position in its partition.
     assignments: Mutex<Vec<(Assignment, Position)>>,
+    /// The number of the latest load that has started. `hold` reads it without waiting for that load.
     started_loads: AtomicU64,
-    /// The number and the error of the last finished load. It is locked during a load.
-    last_load: tokio::sync::Mutex<(u64, Option<StoreError>)>,
+    /// Locked for the duration of a load, so that concurrent callers share its result.
+    last_load: tokio::sync::Mutex<FinishedLoad>,
+}
+
+/// The first load has the number 1.
+type LoadNumber = u64;
+
+#[derive(Default)]
+struct FinishedLoad {
+    number: LoadNumber,
+    error: Option<StoreError>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -58,7 +74,7 @@ impl HeldKeys {
         self.change(|orders| _ = orders.remove(&order));
     }
 
-    fn change(&self, change: impl FnOnce(&mut HashMap<u64, u64>)) {
+    fn change(&self, change: impl FnOnce(&mut HashMap<u64, LoadNumber>)) {
         let mut orders = lock(&self.orders);
         change(&mut orders);
         self.len.store(orders.len(), Ordering::Release);
@@ -67,11 +83,13 @@ impl HeldKeys {
     /// Returns whether the keys were loaded since this worker got the partition of `position`.
     pub(super) fn are_loaded(&self, assignment: &Assignment, position: &Position) -> bool {
         let known = lock(&self.assignments);
-        let continues = |(earlier, at): &(Assignment, Position)| {
+        if known.iter().any(|(earlier, _)| earlier.closing == assignment.closing) {
+            return true;
+        }
+        let overlapping = known.iter().filter(|(earlier, at)| {
             at.partition() == position.partition() && at.source() == position.source() && is_active(earlier)
-        };
-        known.iter().any(|(earlier, _)| earlier.closing == assignment.closing)
-            || known.iter().filter(|known| continues(known)).count() >= MAX_OVERLAPPING
+        });
+        overlapping.count() >= MAX_OVERLAPPING
     }
 
     /// Loads the keys that the previous owner of a partition has left.
@@ -81,17 +99,14 @@ impl HeldKeys {
         assignment: &Assignment,
         position: &Position,
     ) -> Result<(), StoreError> {
-        self.load_unless(
-            flow,
-            || self.are_loaded(assignment, position),
-            || {
-                let mut known = lock(&self.assignments);
-                known.retain(|(earlier, _)| is_active(earlier));
-                known.truncate(MAX_ASSIGNMENTS);
-                known.push((assignment.clone(), position.clone()));
-            },
-        )
-        .await
+        let is_loaded = || self.are_loaded(assignment, position);
+        let on_loaded = || {
+            let mut known = lock(&self.assignments);
+            known.retain(|(earlier, _)| is_active(earlier));
+            known.truncate(MAX_ASSIGNMENTS);
+            known.push((assignment.clone(), position.clone()));
+        };
+        self.load_unless(flow, is_loaded, on_loaded).await
     }
 
     /// Grows with the number of keys, so that reloading reads at most 1,000 of them a second.
@@ -115,16 +130,20 @@ impl HeldKeys {
         if is_loaded() {
             return Ok(());
         }
-        if last.0 <= started_before {
+        // A load that started before this call may have missed a key.
+        if last.number <= started_before {
             let number = self.started_loads.fetch_add(1, Ordering::SeqCst) + 1;
-            *last = (number, self.read(flow, number).await.err());
+            let error = self.read(flow, number).await.err();
+            *last = FinishedLoad { number, error };
         }
-        last.1.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &last.error {
+            return Err(error.clone());
+        }
         on_loaded();
         Ok(())
     }
 
-    async fn read(&self, flow: &Flow, number: u64) -> Result<(), StoreError> {
+    async fn read(&self, flow: &Flow, number: LoadNumber) -> Result<(), StoreError> {
         let queue = ordered_queue(flow)?;
         let client = &flow.client;
         let mut after = None;
