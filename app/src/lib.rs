@@ -8,10 +8,11 @@
 //!
 //! # A complete service
 //!
+//! Install this crate as the repository's README shows, with the features `kafka` and `ops`, and add these crates:
+//!
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["kafka", "ops"] }
 //! serde = { version = "1", features = ["derive"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
@@ -150,11 +151,7 @@
 //!
 //! # In an existing application
 //!
-//! Turn the default features off, and add `sled` if you use that store:
-//!
-//! ```toml
-//! einmal-app = { path = "../einmal/app", default-features = false, features = ["sqlx", "webhook"] }
-//! ```
+//! Set `default-features = false`, and add the feature `sled` if you use that store.
 //!
 //! The default feature `logs` enables `env-filter` in `tracing-subscriber`, which changes the default level of your own
 //! `tracing_subscriber::fmt::init()` from `info` to `error`. Without `logs`, your program must set a subscriber to see

@@ -1,4 +1,4 @@
-//! Checks that the tests named in ARCHITECTURE.md and in the invariants of modules exist.
+//! Checks that the tests and functions named in ARCHITECTURE.md and in the invariants of modules exist.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests report problems by panicking")]
 
@@ -49,4 +49,21 @@ fn every_named_test_exists() {
     let defined: HashSet<&str> = source_code.lines().flat_map(defined).collect();
     let missing: Vec<&str> = names.into_iter().chain(cited).filter(|name| !defined.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
+}
+
+#[test]
+fn every_function_of_the_worked_trace_exists() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let text = std::fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
+    let (_, trace) = text.split_once("## One message, step by step").unwrap();
+    let (trace, _) = trace.split_once("\n## ").unwrap();
+    let steps: Vec<_> = trace.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
+    assert!(steps.len() >= 10, "{steps:?}");
+    for step in steps {
+        let cell = |index| step.split('|').nth(index).unwrap().trim().trim_matches('`');
+        let source =
+            std::fs::read_to_string(root.join(cell(4))).unwrap_or_else(|error| panic!("{step}: {error}"));
+        let is_defined = ["(", "<"].iter().any(|next| source.contains(&format!("fn {}{next}", cell(3))));
+        assert!(is_defined, "{step}");
+    }
 }

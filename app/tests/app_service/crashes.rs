@@ -8,7 +8,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use einmal_app::testing::{CrashTest, Harness, mock_call};
 use einmal_app::{
-    Context, Failure, MemoryStore, Message, Prepared, Recovered, Reply, ResultExt, SledTx, State, handler,
+    Context, Delivery, Failure, MemoryStore, Message, Position, Prepared, Recovered, Reply, ResultExt,
+    SledTx, State, handler,
 };
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -103,6 +104,19 @@ const AFTER_CHARGE: &str = "crash after the call `charge`";
 
 async fn charge_with_key(context: Context, bank: Provider) -> Result<()> {
     bank.call_with_key("charge", &context.downstream_key("charge", 32)?, 0).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn whole_delivery_reaches_the_handler_and_is_checked() {
+    let delivery = Delivery::new(Position::in_log("payments", 0, 7), Some("not JSON".into()))
+        .with_headers(vec![("message-id".into(), Some("a".into()))]);
+    let with_key = test(async |context, bank| {
+        ensure!(&**context.delivery().position().source() == "payments" && context.payload() == b"not JSON");
+        charge_with_key(context, bank).await
+    });
+    assert_eq!(with_key.check_delivery(&delivery).await.unwrap().effects, ["charge"]);
+    let error = test(async |_, bank| bank.call("charge").await).check_delivery(&delivery).await.unwrap_err();
+    assert_eq!(error.point(), Some(AFTER_CHARGE));
 }
 
 #[tokio::test(start_paused = true)]

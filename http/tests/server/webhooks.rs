@@ -181,6 +181,30 @@ async fn event_outcome_and_handler_writes_are_one_transaction() {
 }
 
 #[tokio::test]
+async fn accepted_event_outcome_and_handler_writes_are_one_transaction() {
+    let (fixture, directory) = (Fixture::new(standard()).await, tempfile::tempdir().unwrap());
+    let store = SledStore::open(SledConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
+    let receiver = WebhookReceiver::builder(standard(), "payments").clock(fixture.clock.shared());
+    let (receiver, worker) = receiver.build_accepting_in_tx(store.clone(), LedgerWriter).unwrap();
+    let server = serve(Router::new().route_service("/hook", receiver)).await;
+    let rows = || store.view("ledger").unwrap().len().unwrap();
+    for _ in 0..2 {
+        assert!(fetch(server, fixture.signed("msg_1", "paid")).await.status.is_success());
+    }
+    assert_eq!(rows(), 0, "the handler ran before its worker");
+
+    tokio::spawn(async move { worker.run(tokio_util::sync::CancellationToken::new()).await });
+    einmal_services::wait::until_async("the event to finish", Duration::from_secs(120), async || {
+        fixture.clock.advance(Duration::from_millis(100));
+        let queues = einmal::DedupStore::queue(&store).unwrap().look().await.unwrap();
+        queues.iter().all(|counts| counts.waiting == 0)
+    })
+    .await;
+    // The failed first attempt has appended a row too.
+    assert_eq!(rows(), 1);
+}
+
+#[tokio::test]
 async fn forged_webhook_claims_nothing_and_the_real_one_is_handled() {
     let fixture = Fixture::new(standard()).await;
     fixture.work.release(1);

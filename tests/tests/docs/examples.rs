@@ -174,6 +174,18 @@ const GUIDE_SCOPE: &str = r#"    // Gateways with the same scope forward differe
     let scope = std::env::var("DEVICE_NAME").context("set DEVICE_NAME to a unique, permanent name")?;
 "#;
 
+/// Returns what a guide says in place of an example's dependency on a checkout.
+fn installation_sentence(dependency: &str) -> String {
+    let names: Vec<_> = features(dependency).iter().map(|name| format!("`{name}`")).collect();
+    let noun = if names.len() == 1 { "feature" } else { "features" };
+    let has_defaults = !dependency.contains("default-features = false");
+    let without = if has_defaults { "" } else { " without its default features and" };
+    format!(
+        "[Install](../../README.md#installation) `einmal-app`{without} with the {noun} {}, and add these crates:",
+        names.join(" and ")
+    )
+}
+
 #[test]
 fn guides_show_the_examples() {
     for (folder, guide) in [
@@ -186,7 +198,10 @@ fn guides_show_the_examples() {
     ] {
         let Example { dependencies, code, .. } = example(folder);
         let code = code.trim_start_matches("mod scope;\n\n").replace(GATEWAY_SCOPE, GUIDE_SCOPE);
-        let blocks = format!("```toml\n{dependencies}```\n\n```rust,no_run\n{code}```");
+        let einmal = table(&dependencies, "[dependencies]")["einmal-app"];
+        let others = dependencies.replace(&format!("einmal-app = {einmal}\n"), "");
+        let sentence = installation_sentence(einmal);
+        let blocks = format!("{sentence}\n\n```toml\n{others}```\n\n```rust,no_run\n{code}```");
         assert!(
             read(&root().join(format!("docs/guides/{guide}.md"))).contains(&blocks),
             "{guide}.md lacks:\n{blocks}"

@@ -1,4 +1,4 @@
-//! Checks the recipes that add Einmal from git. The README's must work in an application with an older lock file.
+//! Checks the README's instructions for adding Einmal from git, which must work in an application with an older lock file.
 //!
 //! Cargo never changes a locked crate for a new git dependency, but it does for a new dependency from crates.io, even if
 //! a patch redirects that to git. The test of that needs the registry, and compiles nothing.
@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::{read, root};
+use crate::{manual, read, root};
 
 /// Einmal needs newer versions of the first three, and does not use the last.
 const LOCKED: [(&str, &str); 4] =
@@ -39,21 +39,18 @@ fn publish() -> (String, String) {
     (format!("file://{}", repository.display()), git(&["rev-parse", "HEAD"]))
 }
 
-/// Without its line in the patch, a crate would come from whoever owns its name on crates.io.
+/// A dependency that is copied without the README's patch would come from whoever owns its name on crates.io.
 #[test]
-fn readmes_of_the_crates_patch_every_crate_that_they_add() {
-    let pages = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().path().join("README.md"));
-    let texts = Vec::from_iter(pages.filter(|page| page.is_file()).map(|page| read(&page)));
-    let blocks = texts.iter().flat_map(|text| text.split("```"));
-    let recipes = Vec::from_iter(blocks.filter(|block| block.contains("dependencies]\neinmal")));
-    assert!(recipes.len() >= 12, "{recipes:?}");
-    for recipe in recipes {
-        let (added, patch) = recipe.split_once("[patch.crates-io]").unwrap_or((recipe, ""));
-        for (name, _) in
-            added.lines().filter(|line| line.starts_with("einmal")).filter_map(|line| line.split_once(' '))
-        {
-            assert!(patch.contains(&format!("\n{name} = {{ git = ")), "{name} is not patched: {recipe}");
-        }
+fn only_the_readme_shows_a_dependency_on_einmal() {
+    let folders = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().path());
+    let readmes =
+        Vec::from_iter(folders.map(|folder| folder.join("README.md")).filter(|page| page.is_file()));
+    assert!(readmes.len() >= 12, "{readmes:?}");
+    for page in readmes.into_iter().chain(manual()) {
+        let text = read(&page);
+        let blocks = text.split("```").filter(|block| block.starts_with("toml"));
+        let dependency = blocks.flat_map(str::lines).find(|line| line.starts_with("einmal"));
+        assert_eq!(dependency, None, "link the README's installation from {}", page.display());
     }
 }
 

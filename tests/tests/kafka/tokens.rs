@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use einmal::{Clock, Context, Failure, MemoryStore, SledConfig, SledStore, SystemClock};
-use einmal_kafka::{KafkaDestination, KafkaWorker, Token, TokenProvider};
+use einmal::{
+    Clock, Context, DeadLetter, DeadLetterReason, DeadLetters, Delivery, Failure, MemoryStore, Position,
+    SledConfig, SledStore, SystemClock,
+};
+use einmal_kafka::{DeadLetterTopic, KafkaDeadLetters, KafkaDestination, KafkaWorker, Token, TokenProvider};
 use einmal_services::{Service, address_or_skip, skip};
 use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
@@ -67,6 +70,7 @@ async fn tokens_are_refreshed_and_a_failing_provider_loses_nothing() {
         on_own_thread(outage_while_running(topic("running").await, topic("relayed").await.0)),
         on_own_thread(outage_at_start(topic("starting").await)),
         on_own_thread(revoked_token(topic("revoked").await)),
+        on_own_thread(own_dead_letter_publisher(topic("publisher").await)),
         on_own_thread(command(topic("command").await)),
     ] {
         scenario.await.unwrap();
@@ -114,6 +118,19 @@ async fn outage_while_running((topic, client): (Topic, ClientConfig), relayed: T
     worker.stop().await.unwrap();
     assert_eq!(runs.once().unwrap(), ids_of(0..20));
     assert_eq!(topic.read(&dead_letters).unwrap().len(), runs.ids());
+}
+
+async fn own_dead_letter_publisher((topic, client): (Topic, ClientConfig)) {
+    let name = topic.dead_letters().await.unwrap();
+    let issuer = Arc::<Issuer>::default();
+    let tokens = issuer.provider(|_| Token::new(unsigned_token(HOUR)).expires_in(HOUR));
+    let publisher =
+        KafkaDeadLetters::with_token_provider(&client, DeadLetterTopic::default(), tokens).unwrap();
+    let delivery = Delivery::new(Position::in_log(&*topic.name, 0, 3), None);
+    let dead_letter = DeadLetter::from_message(delivery, DeadLetterReason::Tombstone, SystemClock.wall());
+    publisher.publish(dead_letter).await.unwrap();
+    assert!(issuer.issued.load(Ordering::SeqCst) > 0);
+    assert_eq!(topic.read(&name).unwrap().len(), 1);
 }
 
 async fn outage_at_start((topic, client): (Topic, ClientConfig)) {
