@@ -10,10 +10,12 @@ use einmal::operator::{Actor, QueueEntry};
 use einmal::outbox::{Message, Producer};
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
 use einmal_admin::Role;
+use einmal_services::wait::until_async;
 
 use crate::fixture::{Fixture, Reply, SECRET, as_reader, confirm, get, open, post, send, with_header};
 
 const HOUR: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Refusing;
 
@@ -44,8 +46,9 @@ async fn refused_messages(fixture: &Fixture) -> [QueueEntry; 2] {
     }
     let relay = Relay::builder(fixture.store.clone()).destination("out", Refusing).build().unwrap();
     tokio::spawn(async move { relay.run(Default::default()).await });
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    fixture.operator.entries("out", None, None, 9).await.unwrap().entries.try_into().unwrap()
+    let entries = async || fixture.operator.entries("out", None, None, 9).await.unwrap().entries;
+    until_async("the refusal", TIMEOUT, async || entries().await[1].held_by.is_some()).await;
+    entries().await.try_into().unwrap()
 }
 
 /// Searches for `id`, and follows the redirect to its only match.
@@ -54,7 +57,7 @@ async fn search(router: &Router, id: &str) -> Reply {
     if reply.status == 200 { reply } else { open(router, &format!("/{}", reply.header("location"))).await }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn search_finds_an_outbox_message_and_its_dead_letter() {
     let fixture = Fixture::new().await;
     let router = fixture.router();
@@ -69,7 +72,7 @@ async fn search_finds_an_outbox_message_and_its_dead_letter() {
     assert!(!page.visible().contains("never delivered") && !page.text.contains(r#"id="stored""#));
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn payload_of_a_waiting_message_needs_permission_and_an_audit_entry() {
     let fixture = Fixture::new().await;
     let router = fixture.admin().show_payloads_to(Role::Operate).router().unwrap();
@@ -136,7 +139,7 @@ async fn cancelling_the_only_copy_offers_dead_letter_and_is_not_called_a_dead_le
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn destination_is_not_called_paused_and_its_groups_are_not_dead_lettered() {
     let fixture = Fixture::new().await;
     let router = fixture.router();

@@ -31,7 +31,7 @@ fn get_finds_an_outbox_message_and_its_dead_letter_by_the_id_in_the_log() {
     }
 
     let id = logged_field(&site, &["out of stock"], "id").replace("id=", "");
-    site.expect_exit(0, &format!("get --payload {id} --why inspected"));
+    site.run(0, &format!("get --payload {id} --why inspected"));
     site.expect_exit(0, &format!("queue dead-letter warehouse {id} --yes --why skipped"));
     assert_contains(&site.expect_exit(0, &format!("get {id}")), &["Audit log", "inspected", "skipped"]);
     assert_contains(&site.expect_exit(0, "dead-letters --list"), &[&id]);
