@@ -33,7 +33,8 @@ impl WebhookDestination {
     ///   trip, up to 64 (`per_endpoint`). The limit falls when its responses slow down, and halves after a timeout,
     ///   429, 502, 503 or 504.
     /// - An unavailable endpoint is probed with one due message at a time, at most two seconds apart unless it sends
-    ///   `Retry-After`. After the first success, its backlog follows.
+    ///   `Retry-After`. A message that has failed is due only after its backoff, and holds its ordering key until
+    ///   then. After the first success, the backlog follows.
     /// - An eighth of the slots is reserved for endpoints that have no request in flight and are not known to be slow.
     ///   Slow means more than a second.
     ///
