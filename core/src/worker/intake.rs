@@ -118,14 +118,15 @@ impl<'a> Router<'a> {
     /// Routes the deliveries in `arrived`, and empties it.
     fn route(&mut self, origin: Origin) {
         let mut gated = Vec::with_capacity(if self.gate.is_some() { self.arrived.len() } else { 0 });
-        let mut unordered = Vec::new();
-        for item in InFlight::receive(self.shared, &mut self.arrived) {
-            match self.lane_of(&item) {
-                None => unordered.push(item),
-                Some(lane) if self.gate.is_some() && lane.is_record_key() => gated.push((lane, item)),
-                Some(lane) => self.ordered.push((lane, item)),
-            }
-        }
+        let received = InFlight::receive(self.shared, &mut self.arrived);
+        // Unlike a loop, this reuses the vector's memory for the unordered deliveries.
+        let unordered = Vec::from_iter(received.into_iter().filter_map(|item| {
+            let Some(lane) = self.lane_of(&item) else { return Some(item) };
+            let is_gated = self.gate.is_some() && lane.is_record_key();
+            let next = if is_gated { &mut gated } else { &mut self.ordered };
+            next.push((lane, item));
+            None
+        }));
         match origin {
             Origin::Source => self.unordered.receive(unordered),
             Origin::Store => self.stored_dispatcher.receive(unordered),

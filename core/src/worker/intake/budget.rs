@@ -197,7 +197,7 @@ impl Budget {
         deliveries.map(budget_index).collect()
     }
 
-    /// Replaces a delivery with its placeholder if it `is_offloaded`, and otherwise a placeholder with its delivery.
+    /// Replaces a delivery with its stub if it `is_offloaded`, and otherwise a stub with its delivery.
     pub(in crate::worker) fn replace(&self, budget_index: usize, delivery: &Delivery, is_offloaded: bool) {
         let mut used = self.lock();
         used.replace(budget_index, delivery);

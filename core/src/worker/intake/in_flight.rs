@@ -36,7 +36,7 @@ pub(in crate::worker) struct InFlight {
     pub(in crate::worker) wait_state: Option<Box<WaitState>>,
     /// Whether the store has granted a claim for a run since the delivery last waited.
     pub(in crate::worker) was_claimed: bool,
-    /// Set while the delivery in `message` is only a placeholder.
+    /// Set while the delivery in `message` is only a stub, because its content is offloaded.
     pub(in crate::worker) offloaded: Option<Box<Offloaded>>,
     pub(in crate::worker) handover: HandoverState,
     pub(in crate::worker) assignment: Assignment,

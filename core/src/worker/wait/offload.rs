@@ -69,10 +69,9 @@ impl InFlight {
             Some(offloaded) => offloaded.size,
             None => {
                 let delivery = &mut self.message.delivery;
-                let placeholder =
-                    Delivery::new(delivery.position().clone(), None).with_sent_at(delivery.sent_at());
-                self.shared.budget.replace(self.budget_index, &placeholder, true);
-                std::mem::replace(delivery, placeholder).size()
+                let stub = Delivery::new(delivery.position().clone(), None).with_sent_at(delivery.sent_at());
+                self.shared.budget.replace(self.budget_index, &stub, true);
+                std::mem::replace(delivery, stub).size()
             }
         };
         self.offloaded =

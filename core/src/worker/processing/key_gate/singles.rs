@@ -10,8 +10,9 @@
 //!
 //! 1. for [`SLOT_LINGER`] if other keys are waiting for slots, which may be free by then;
 //! 2. beyond that, for as long as all their partitions have a backlog for connections anyway, which is checked again
-//!    after each [`SLOT_LINGER`];
-//! 3. never for longer than [`BACKLOG_LINGER`].
+//!    after each [`SLOT_LINGER`]. This needs a handler without middleware or `prepare`, room in the claim call, and
+//!    flow control that would admit another key;
+//! 3. only until the first such check after [`BACKLOG_LINGER`].
 //!
 //! So on an idle consumer, a key does not linger at all.
 //!
