@@ -47,7 +47,8 @@ async fn refused_messages(fixture: &Fixture) -> [QueueEntry; 2] {
     let relay = Relay::builder(fixture.store.clone()).destination("out", Refusing).build().unwrap();
     tokio::spawn(async move { relay.run(Default::default()).await });
     let entries = async || fixture.operator.entries("out", None, None, 9).await.unwrap().entries;
-    until_async("the refusal", TIMEOUT, async || entries().await[1].held_by.is_some()).await;
+    until_async("the refusal", TIMEOUT, async || entries().await.iter().any(|entry| entry.held_by.is_some()))
+        .await;
     entries().await.try_into().unwrap()
 }
 
