@@ -39,6 +39,8 @@ enum Release {
     V0_1_7,
     /// Version 0.1.8 changed no format.
     V0_1_8,
+    /// Version 0.1.9 changed no format.
+    V0_1_9,
 }
 
 impl Release {
@@ -57,6 +59,7 @@ impl Release {
             Self::V0_1_6 => "released/data/0.1.6",
             Self::V0_1_7 => "released/data/0.1.7",
             Self::V0_1_8 => "released/data/0.1.8",
+            Self::V0_1_9 => "released/data/0.1.9",
         })
     }
 
@@ -139,6 +142,7 @@ async fn ids_and_fingerprints_match_the_later_releases() {
         Release::V0_1_6,
         Release::V0_1_7,
         Release::V0_1_8,
+        Release::V0_1_9,
     ] {
         for released in std::fs::read_to_string(release.data().join("ids.txt")).unwrap().lines() {
             assert!(computed.lines().any(|computed| computed == released), "{released}");
@@ -149,9 +153,10 @@ async fn ids_and_fingerprints_match_the_later_releases() {
 #[tokio::test]
 async fn ids_from_fields_content_deliveries_and_tenants_match_the_releases() {
     let computed = derived_ids::compute().await.unwrap();
-    for released in [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7, Release::V0_1_8]
-        .map(|release| release.identities("derived-ids.jsonl"))
-        .concat()
+    for released in
+        [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7, Release::V0_1_8, Release::V0_1_9]
+            .map(|release| release.identities("derived-ids.jsonl"))
+            .concat()
     {
         assert!(computed.contains(&released), "{released:?} is not in {computed:#?}");
     }
@@ -181,6 +186,11 @@ async fn response_of_a_nested_route_of_0_1_7_is_replayed_and_detects_conflicts()
 #[tokio::test]
 async fn response_of_a_nested_route_of_0_1_8_is_replayed_and_detects_conflicts() {
     check_nested_route(Release::V0_1_8).await;
+}
+
+#[tokio::test]
+async fn response_of_a_nested_route_of_0_1_9_is_replayed_and_detects_conflicts() {
+    check_nested_route(Release::V0_1_9).await;
 }
 
 async fn check_nested_route(release: Release) {

@@ -38,9 +38,15 @@ async fn ids_and_fingerprints_of_nats_and_sqs_match_the_releases_since_0_1_3() {
     let computed = claims.iter().map(|(key, fingerprint)| {
         (key.scope().as_str().to_owned(), key.id().as_str().to_owned(), *fingerprint)
     });
-    for release in
-        [Release::V0_1_3, Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7, Release::V0_1_8]
-    {
+    for release in [
+        Release::V0_1_3,
+        Release::V0_1_4,
+        Release::V0_1_5,
+        Release::V0_1_6,
+        Release::V0_1_7,
+        Release::V0_1_8,
+        Release::V0_1_9,
+    ] {
         assert_eq!(Vec::from_iter(computed.clone()), release.identities("broker-ids.jsonl"));
     }
 }
@@ -56,6 +62,7 @@ async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_the_releases_sin
         Release::V0_1_6,
         Release::V0_1_7,
         Release::V0_1_8,
+        Release::V0_1_9,
     ]
     .into_iter()
     .flat_map(|release| {

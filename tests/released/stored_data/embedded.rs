@@ -107,6 +107,11 @@ async fn sled_store_of_0_1_8_opens_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn sled_store_of_0_1_9_opens_and_its_work_is_finished() {
+    open_and_check::<Sled>(Release::V0_1_9, "sled").await;
+}
+
+#[tokio::test]
 async fn fjall_store_of_0_1_4_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_4, "fjall").await;
 }
@@ -129,6 +134,11 @@ async fn fjall_store_of_0_1_7_opens_and_its_work_is_finished() {
 #[tokio::test]
 async fn fjall_store_of_0_1_8_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_8, "fjall").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_1_9_opens_and_its_work_is_finished() {
+    open_and_check::<Fjall>(Release::V0_1_9, "fjall").await;
 }
 
 #[tokio::test]
@@ -168,6 +178,14 @@ async fn export_of_0_1_8_is_imported_and_its_work_is_finished() {
     tokio::join!(
         Box::pin(import_and_check::<Sled>(Release::V0_1_8)),
         Box::pin(import_and_check::<Fjall>(Release::V0_1_8))
+    );
+}
+
+#[tokio::test]
+async fn export_of_0_1_9_is_imported_and_its_work_is_finished() {
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_1_9)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_1_9))
     );
 }
 

@@ -90,6 +90,11 @@ async fn postgres_dump_of_0_1_8_works_without_migrating_and_its_work_is_finished
     check_without_migrating(Release::V0_1_8).await;
 }
 
+#[tokio::test]
+async fn postgres_dump_of_0_1_9_works_without_migrating_and_its_work_is_finished() {
+    check_without_migrating(Release::V0_1_9).await;
+}
+
 async fn check_without_migrating(release: Release) {
     let Some(server) = Server::find("postgres_dump_of_a_release_works_without_migrating").await else {
         return;
@@ -137,6 +142,11 @@ async fn postgres_dump_of_0_1_7_is_migrated_without_disturbing_its_workers_and_i
 #[tokio::test]
 async fn postgres_dump_of_0_1_8_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
     migrate_and_check(Release::V0_1_8).await;
+}
+
+#[tokio::test]
+async fn postgres_dump_of_0_1_9_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
+    migrate_and_check(Release::V0_1_9).await;
 }
 
 async fn migrate_and_check(release: Release) {

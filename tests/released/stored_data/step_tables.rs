@@ -11,8 +11,8 @@ use super::Release;
 use super::postgres::{Server, connect};
 use crate::transactions::{COMMIT_LOST, COMPLETED, FAILED, Ledger, REPLY_LOST, book};
 
-const RELEASES: [Release; 5] =
-    [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7, Release::V0_1_8];
+const RELEASES: [Release; 6] =
+    [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7, Release::V0_1_8, Release::V0_1_9];
 const COUNT: &str = "SELECT count(*) FROM ledger";
 
 #[tokio::test]
