@@ -60,7 +60,7 @@ services:
 
   postgres:
     image: postgres:17
-    command: ["postgres", "-c", "max_connections=500"]
+    command: ["postgres", "-c", "max_connections=500", "-c", "search_path=public"]
     ports:
       - "127.0.0.1:5432:5432"
     environment:

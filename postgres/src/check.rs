@@ -1,6 +1,7 @@
 //! The check before a deployment. It runs the store's startup checks without stopping at a failure, and predicts from
 //! the catalog what a worker would only learn by writing.
 
+pub(crate) mod hidden_tables;
 mod migrations;
 mod objects;
 mod privileges;
@@ -96,6 +97,7 @@ async fn run(config: &PostgresConfig, report: &mut Report) -> Result<(), CallErr
     report.add("permissions", privileges::findings(connections, config).await)?;
     report.add("schema", migrations::findings(connections, config).await)?;
     report.add("schema", objects::findings(connections, config).await)?;
+    report.add("schema", hidden_tables::finding(connections, config).await)?;
     report.add("connection_limit", connection_limit(connections, config).await.map(Some))?;
     let refusal = connections.for_handler().await.err();
     report.0.push(match refusal {

@@ -29,6 +29,7 @@ use tokio_postgres::types::Type;
 
 use crate::bulk::BulkClaims;
 use crate::capacity::Reclaimer;
+use crate::check::hidden_tables;
 use crate::commit::CommitStatements;
 use crate::config::{Names, PostgresConfig, StoreLimits};
 use crate::durability::{flush_if_deferred, preserve_commit_level};
@@ -249,6 +250,18 @@ pub(crate) fn unexpected_response() -> StoreError {
     StoreError::new(StoreErrorKind::Misuse, "PostgreSQL returned a response in an unexpected format")
 }
 
+/// Logs the results of the advisory checks that run once, when the store connects.
+async fn log_startup_findings(connections: &Connections, config: &PostgresConfig) {
+    let of_pooler = pooler::findings(connections, config).map_err(|failure| failure.error);
+    let mut findings = advisory("pooler", TIME_LIMIT, of_pooler).await.unwrap_or_default();
+    findings.extend(begin::check_isolation(connections).await);
+    let of_tables = hidden_tables::finding(connections, config).map_err(|failure| failure.error);
+    findings.extend(advisory("hidden tables", TIME_LIMIT, of_tables).await.unwrap_or_default());
+    for finding in findings {
+        einmal::log_finding!(finding);
+    }
+}
+
 impl PostgresStore {
     /// Connects, and checks that the schema exists and has the right version.
     ///
@@ -270,11 +283,7 @@ impl PostgresStore {
         let monitor = Monitor::new(&config.names, &local);
         // Operator tools run no handlers.
         if !config.allow_read_only {
-            let findings = pooler::findings(&connections, &config).map_err(|failure| failure.error);
-            let findings = advisory("pooler", TIME_LIMIT, findings).await.unwrap_or_default();
-            for finding in findings.into_iter().chain(begin::check_isolation(&connections).await) {
-                einmal::log_finding!(finding);
-            }
+            Box::pin(log_startup_findings(&connections, &config)).await;
             monitor.check(&connections).await;
         }
         let has_in_order = queue::in_order::is_usable(&connections, &config).await?;

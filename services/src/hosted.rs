@@ -2,7 +2,7 @@
 //! hosted service may. Imitations in the schema `hosted` precede the catalog in the database's search path.
 
 /// The name, the parameters and the result type of each function.
-const FUNCTIONS: [(&str, &str, &str); 7] = [
+const FUNCTIONS: [(&str, &str, &str); 8] = [
     ("pg_current_wal_lsn", "", "pg_lsn"),
     ("pg_walfile_name", "pg_lsn", "text"),
     ("pg_relation_size", "regclass", "bigint"),
@@ -10,6 +10,7 @@ const FUNCTIONS: [(&str, &str, &str); 7] = [
     ("pg_stat_get_tuples_inserted", "oid", "bigint"),
     ("pg_stat_get_dead_tuples", "oid", "bigint"),
     ("to_regprocedure", "text", "regprocedure"),
+    ("current_schemas", "boolean", "name[]"),
 ];
 const CONTROL_FILE: &str = "pg_control_system";
 const VIEWS: [&str; 3] = ["pg_stat_activity", "pg_stat_replication", "pg_stat_ssl"];

@@ -9,6 +9,13 @@ pub const KAFKA_VERSION: &str = "4.3.1";
 /// The version of ElasticMQ, both for the image and for the download from Maven.
 pub const ELASTICMQ_VERSION: &str = "1.6.14";
 
+/// The shared PostgreSQL server's limit. A dozen tests run concurrently, each with the connections of several workers.
+pub const POSTGRES_CONNECTIONS: &str = "max_connections=500";
+
+/// The search path of every PostgreSQL server. The default begins with the role's name, which is also that of Einmal's
+/// schema, so a program's second start would create empty twins of its tables there.
+pub const POSTGRES_SEARCH_PATH: &str = "search_path=public";
+
 /// A container image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Image {
@@ -75,8 +82,7 @@ impl Image {
     #[must_use]
     pub fn command(&self) -> &'static [&'static str] {
         match self.service {
-            // A dozen tests run concurrently, each with the connections of several workers.
-            Service::Postgres => &["postgres", "-c", "max_connections=500"],
+            Service::Postgres => &["postgres", "-c", POSTGRES_CONNECTIONS, "-c", POSTGRES_SEARCH_PATH],
             Service::Redis => &["redis-server", "--appendonly", "yes", "--appendfsync", "always"],
             Service::Kafka | Service::RabbitMq | Service::Sqs => &[],
         }

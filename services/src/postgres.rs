@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::images::POSTGRES_SEARCH_PATH;
 use crate::{Service, free_port, which};
 
 /// The user that runs PostgreSQL if this process is root, because PostgreSQL refuses to run as root.
@@ -141,7 +142,8 @@ impl Cluster {
     }
 
     fn in_dir(programs: Programs, dir: &Path) -> Result<Self> {
-        let settings = "-c listen_addresses=127.0.0.1 -c unix_socket_directories=".to_owned();
+        let settings =
+            format!("-c listen_addresses=127.0.0.1 -c unix_socket_directories= -c {POSTGRES_SEARCH_PATH}");
         Ok(Self { programs, dir: dir.to_path_buf(), port: free_port()?, settings, locales: None })
     }
 

@@ -72,8 +72,9 @@ pub(super) async fn findings(
     Ok(findings)
 }
 
-fn created_objects(sql: &str, schema: &str) -> Vec<String> {
+pub(super) fn created_objects(sql: &str, schema: &str) -> Vec<String> {
     let name = |text: &str| text.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
-    let starts = ["TABLE", "SEQUENCE", "FUNCTION"].map(|kind| format!("CREATE {kind} \"{schema}\"."));
+    let starts = ["TABLE", "UNLOGGED TABLE", "SEQUENCE", "FUNCTION"]
+        .map(|kind| format!("CREATE {kind} \"{schema}\"."));
     starts.iter().flat_map(|start| sql.split(start.as_str()).skip(1).map(name)).collect()
 }

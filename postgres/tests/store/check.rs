@@ -4,6 +4,7 @@ use einmal::check::{Finding, Severity};
 use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt};
 use einmal_postgres::{PostgresConfig, PostgresStore, check, migrate, migrations};
+use einmal_test_support::logs::Logs;
 
 use crate::common::database::Database;
 use crate::common::{claim, connect, connect_error, dedicated, proxy, request};
@@ -37,6 +38,47 @@ async fn missing_schema_passes_only_if_the_role_may_create_it() {
         expect_and_fix(&database, &config, &[]).await;
         PostgresStore::migrate_and_connect(config.clone()).await.unwrap();
         expect_and_fix(&database, &config, &[]).await;
+    }
+}
+
+#[tokio::test]
+async fn development_role_finds_its_own_table_after_a_second_start() {
+    let Some(database) = Database::create().await else { return };
+    for _ in 0..2 {
+        database.run("CREATE TABLE IF NOT EXISTS orders (); INSERT INTO orders DEFAULT VALUES").await;
+        migrate(&database.config().build().unwrap()).await.unwrap();
+    }
+    assert_eq!(database.client().await.query("SELECT FROM orders", &[]).await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn twin_that_hides_a_table_is_reported_at_startup_and_by_the_check() {
+    let Some(database) = Database::create().await else { return };
+    database.run("CREATE ROLE @ LOGIN SUPERUSER; ALTER ROLE @ SET search_path = \"$user\", public").await;
+    let config = database.config().user(&database.name).schema(&database.name).build().unwrap();
+    let logs = Logs::default();
+    // With a single subscriber, `tracing` caches the interest of whichever thread logs first.
+    let [first, _second] = [(); 2].map(|()| logs.subscriber(tracing::Level::WARN));
+    let _capture = tracing::dispatcher::set_default(&first);
+    let assert_warnings = async |expected: &[&str]| {
+        let before = logs.count(&["search path"]);
+        PostgresStore::migrate_and_connect(config.clone()).await.unwrap();
+        assert_eq!(logs.count(&["search path"]) - before, expected.len(), "{}", logs.text());
+        expect_and_fix(&database, &config, expected).await;
+    };
+
+    // Neither Einmal's own tables nor a table without a twin are reported.
+    assert_warnings(&[]).await;
+    database.run("CREATE TABLE orders (); CREATE TABLE markers (); CREATE TABLE @.notes ()").await;
+    assert_warnings(&[]).await;
+
+    database.run("CREATE TABLE @.orders ()").await;
+    assert_warnings(&["Warning schema"]).await;
+    assert_eq!(logs.count(&["instead of public.orders", "SET search_path = public"]), 1, "{}", logs.text());
+
+    for harmless_path in ["public", "public, @"] {
+        database.run(&format!("ALTER ROLE @ SET search_path = {harmless_path}")).await;
+        assert_warnings(&[]).await;
     }
 }
 

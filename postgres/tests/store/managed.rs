@@ -246,6 +246,7 @@ async fn each_refused_optional_call_leaves_only_its_check_unchecked() {
         let expected: &[&str] = match call {
             "pg_current_wal_lsn" | "pg_walfile_name" | "pg_control_system" => &["Unchecked restore"],
             "to_regprocedure" | "pg_stat_activity" | "pg_stat_replication" => &["Unchecked durability"],
+            "current_schemas" => &["Unchecked schema"],
             _ => &[],
         };
         assert_eq!(problems, expected, "{call} {state}");

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use einmal_services::Service;
+use einmal_services::images::{POSTGRES_CONNECTIONS, POSTGRES_SEARCH_PATH};
 use einmal_services::postgres::Programs;
 
 use super::{Launcher, SpawnedService, free_port};
@@ -31,8 +32,7 @@ pub(super) fn start(launcher: &Launcher<'_>) -> Result<SpawnedService> {
             .arg("-D")
             .arg(&data)
             .args(["-p", &port.to_string(), "-c", "listen_addresses=127.0.0.1"])
-            // A dozen tests run concurrently, each with the connections of several workers.
-            .args(["-c", "max_connections=500"])
+            .args(["-c", POSTGRES_CONNECTIONS, "-c", POSTGRES_SEARCH_PATH])
             // Do not create a Unix socket in a shared directory.
             .args(["-c", "unix_socket_directories="]),
     )?;

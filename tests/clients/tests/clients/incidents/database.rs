@@ -87,11 +87,7 @@ impl Database {
                     .await;
                 observer.execute("SET GLOBAL innodb_max_dirty_pages_pct = DEFAULT").await;
             }
-            (Backend::DedicatedPostgres(_), _) => {
-                // The role is named like Einmal's schema, which would otherwise come first in its search path.
-                observer.execute("ALTER ROLE einmal SET search_path = public").await;
-                observer.execute("CHECKPOINT").await;
-            }
+            (Backend::DedicatedPostgres(_), _) => observer.execute("CHECKPOINT").await,
             _ => {}
         }
 
