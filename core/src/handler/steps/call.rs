@@ -17,16 +17,13 @@ use super::journal::{Entry, Fault, Progress, RunState};
 use super::transaction::IN_TRANSACTION;
 use super::{Step, StepError, Steps};
 use crate::clock::jittered;
-use crate::error::{StoreError, StoreErrorKind, without_middle};
+use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Leases;
 use crate::handler::{Failure, FailureKind};
 use crate::logs::repeats::log_repeated;
 use crate::policy::Backoff;
 use crate::store::step_value::{StepState, StepValue};
 use crate::store::steps::{StepStore, StepWrite};
-
-/// The maximum length of an earlier error in the reason of a parked message, whose advice must not be cut off.
-const MAX_QUOTED_ERROR: usize = 300;
 
 const MAX_NAME_LEN: usize = 255;
 pub(super) const MAX_RESULT_BYTES: usize = 256 << 10;
@@ -388,16 +385,12 @@ impl<'a> Call<'a> {
         StepError::new(failure)
     }
 
+    /// Quotes no earlier error, because a later attempt may have had its effect without storing one.
     pub(super) fn unknown_effect(&self) -> StepError {
-        let entry = self.steps.held.queued.as_ref();
-        let last_error = entry.and_then(|entry| entry.history().last_error.clone());
-        let cause =
-            last_error.map(|error| format!(" (last error: {})", without_middle(&error, MAX_QUOTED_ERROR)));
-        self.park(&format!(
-            "was interrupted or failed{}, and must not repeat: if it had no effect, run `einmal force` for this ID and \
+        self.park(
+            "was interrupted or failed, and must not repeat: if it had no effect, run `einmal force` for this ID and \
              redrive; if it had, deploy a `run_or_recover` check and redrive without `force`",
-            cause.unwrap_or_default()
-        ))
+        )
     }
 
     fn missing_result(&self, problem: &str) -> StepError {

@@ -20,14 +20,16 @@ fn park(site: &Site, kind: Kind, names: &[&str]) {
 }
 
 #[test]
-fn parked_message_names_its_last_error_and_no_preview_promises_that_it_runs() {
+fn parked_message_quotes_no_earlier_error_and_no_preview_promises_that_it_runs() {
     let kinds = [Kind::Broker, Kind::Job, Kind::JobFromOutbox];
     let site = Site::on_sled(&kinds);
     for kind in kinds {
         let name = format!("once-{kind:?}-0");
         park(&site, kind, &[&name]);
         for line in [format!("get {name}"), format!("dead-letters --scope {}", kind.scope())] {
-            assert_contains(&site.expect_exit(0, &line), &["parked", "the provider hung up"]);
+            let printed = site.expect_exit(0, &line);
+            assert_contains(&printed, &["parked", "was interrupted or failed, and must not repeat"]);
+            assert!(!printed.contains("last error: the provider hung up"), "{printed}");
         }
     }
     assert_contains(&site.expect_exit(0, "dead-letters"), &["is parked again"]);
