@@ -1,5 +1,6 @@
 //! Renders redrives and their progress, for the overview and for the stop confirmation.
 
+use einmal::__private::explain_redrive_wait;
 use einmal::operator::{Pause, Redrive, RedriveState};
 use maud::{Markup, html};
 
@@ -46,7 +47,7 @@ pub(crate) fn summary(
         RedriveState::Waiting => {
             ("warn", "waiting", "Waiting for a worker for this scope, or for an earlier redrive.")
         }
-        RedriveState::Running => ("busy", "running", ""),
+        RedriveState::Running => ("busy", "running", explain_redrive_wait(redrive).unwrap_or_default()),
         RedriveState::Stopping => ("warn", "stopping", "No worker has seen the stop request yet."),
         RedriveState::Done => ("good", "done", ""),
         RedriveState::Halted => (

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use einmal::__private::explain_redrive_wait;
 use einmal::operator::{Pause, Redrive, RedriveCounts, RedriveState};
 use einmal::{Clock, SystemClock};
 
@@ -19,6 +20,8 @@ pub(super) const DETACHED_HINT: &str = "Workers execute it in the background. Fo
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time within which a running worker picks up a new redrive. After it, the command explains the wait.
 const PICKUP_TIME: Duration = Duration::from_secs(3);
+/// How long a running redrive may go without an outcome before the command explains the wait.
+const OUTCOME_TIME: Duration = Duration::from_secs(3);
 /// How long the store may be unavailable before the command stops following.
 const STORE_OUTAGE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -51,6 +54,7 @@ async fn until_ended(
 ) -> Result<()> {
     let mut last_response = SystemClock.monotonic();
     let mut last_running = SystemClock.monotonic();
+    let mut last_outcome = SystemClock.monotonic();
     let mut note = Note::default();
     loop {
         let now = SystemClock.monotonic();
@@ -64,6 +68,9 @@ async fn until_ended(
                 all.retain(|redrive| ids.contains(&redrive.id));
                 if all.len() < ids.len() {
                     bail!("the redrive is no longer in the store: see `einmal redrive status`");
+                }
+                if count_ended(&all) != count_ended(latest) {
+                    last_outcome = now;
                 }
                 (*latest, last_response) = (all, now);
                 let mut open = latest.iter().filter(|redrive| !redrive.state.has_ended()).peekable();
@@ -88,7 +95,14 @@ async fn until_ended(
                         });
                     }
                     Some(_) => {}
-                    None => (last_running, note) = (now, Note::default()),
+                    None => {
+                        last_running = now;
+                        let is_stalled = now.saturating_sub(last_outcome) > OUTCOME_TIME;
+                        match latest.iter().find_map(explain_redrive_wait) {
+                            Some(explanation) if is_stalled => note.print(explanation.to_owned()),
+                            _ => note = Note::default(),
+                        }
+                    }
                 }
                 progress::update(describe_counts(latest));
             }
@@ -118,17 +132,26 @@ pub(super) fn describe_pause(pause: &Pause) -> String {
     )
 }
 
+/// Returns how many dead letters have a result.
+fn count_ended(redrives: &[Redrive]) -> u64 {
+    let ended = |Redrive { total, counts, .. }: &Redrive| {
+        (*total as u64).saturating_sub(u64::from(counts.left + counts.under_way))
+    };
+    redrives.iter().map(ended).sum()
+}
+
 fn describe_counts(redrives: &[Redrive]) -> String {
     let sum = |count: fn(&RedriveCounts) -> u32| {
         redrives.iter().map(|redrive| u64::from(count(&redrive.counts))).sum::<u64>()
     };
     let total: u64 = redrives.iter().map(|redrive| redrive.total as u64).sum();
-    let ended = total.saturating_sub(sum(|counts| counts.left + counts.under_way));
+    let ended = count_ended(redrives);
     let others = [
         (sum(|counts| counts.answered), "already completed"),
         (sum(|counts| counts.failed), "failed again"),
         (sum(|counts| counts.refused), "skipped"),
         (sum(|counts| counts.gone), "handled elsewhere"),
+        (sum(|counts| counts.under_way), "in flight"),
     ];
     let others: String = others
         .iter()

@@ -1,6 +1,7 @@
 //! `einmal redrive status` and `einmal redrive stop`, and the table of redrives that `stats` also shows.
 
 use anyhow::Result;
+use einmal::__private::explain_redrive_wait;
 use einmal::Timestamp;
 use einmal::operator::{Redrive, RedriveState};
 
@@ -97,7 +98,12 @@ pub(super) async fn status(
     let unfinished: Vec<_> = unfinished.map(|redrive| redrive.id.clone()).collect();
     let exit = match redrives.first() {
         None => Exit::NotDone,
-        Some(_) if !wait => Exit::Success,
+        Some(_) if !wait => {
+            if let Some(explanation) = redrives.iter().find_map(explain_redrive_wait) {
+                errln!("{explanation}");
+            }
+            Exit::Success
+        }
         // The redrive may have ended just before this call. A script must get the same exit code as if it had waited.
         Some(newest) if unfinished.is_empty() => report_results(std::slice::from_ref(newest)),
         Some(_) => {

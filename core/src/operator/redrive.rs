@@ -177,6 +177,15 @@ pub struct RedriveCounts {
     pub left: u32,
 }
 
+/// Explains why a running redrive with messages in flight may show no progress.
+#[must_use]
+pub fn explain_redrive_wait(redrive: &Redrive) -> Option<&'static str> {
+    (redrive.state == RedriveState::Running && redrive.counts.under_way > 0).then_some(
+        "The redrive waits for its messages in flight, even while they snooze or wait for a retry, and may start no \
+         others until they have ended.",
+    )
+}
+
 /// A redrive and its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]

@@ -2,7 +2,11 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
+use std::time::Duration;
 
+use einmal::{Context, Failure, SledConfig, SledStore};
+use einmal_services::wait;
+use einmal_test_support::service::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -49,6 +53,29 @@ fn redrive_halts_when_messages_fail_again() {
     assert_contains(&worker.expect_exit(3, "redrive --yes"), &["has halted"]);
     assert_eq!(worker.json(3, "redrive status --wait")[0]["state"], "halted");
     assert_eq!(worker.json(0, "dead-letters")[0]["count"], 5);
+}
+
+#[test]
+fn progress_says_that_the_redrive_waits_for_snoozing_messages() {
+    let mut worker = TestWorker::with_dead_letters(&["a-1", "a-2", "a-3", "a-4"]);
+    worker.stop();
+    let store = worker.runtime.block_on(SledStore::open(SledConfig::new(&worker.address).unwrap())).unwrap();
+    let snooze = |_: Context| async { Err::<(), _>(Failure::snooze(Duration::from_secs(200))) };
+    worker.start_with(store, snooze);
+
+    worker.expect_exit(0, "redrive --yes --detach");
+    wait::until_blocking("three messages in flight", TIMEOUT, || {
+        worker.json(0, "redrive status")[0]["under_way"] == 3
+    });
+    assert_contains(&worker.expect_exit(0, "redrive status"), &["waits for", "snooze"]);
+
+    let mut command = worker.command("redrive status --wait");
+    let mut follower = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(follower.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let progress = lines.take(2).collect::<String>();
+    follower.kill().unwrap();
+    follower.wait().unwrap();
+    assert_contains(&progress, &["waits for", "snooze", "0 of 4: 0 succeeded, 3 in flight"]);
 }
 
 #[test]
