@@ -37,8 +37,9 @@ pub(crate) fn deletion(topic: &str, settings: Settings<'_>, has_dead_letters: bo
     // A compacted dead-letter topic has its own finding.
     if policy.contains("compact") && !has_dead_letters {
         warn(
-            "is compacted, so a consumer that lags gets only the newest message of each key",
-            "set cleanup.policy=delete if every message must be handled",
+            "is compacted, so a consumer that lags gets only the newest message of each key. With the format \
+             `Debezium` it loses deletions, because only their tombstones remain, which are skipped",
+            "set cleanup.policy=delete if every message must be handled, or min.compaction.lag.ms above the longest lag",
         );
     }
     // A negative value means no limit.

@@ -144,7 +144,7 @@ async fn logs_identify_the_message_and_never_show_its_content() {
             "rejected the message",
             "parked the message",
             "panicked",
-            "exceeded its time limit",
+            "exceeded its time limit (`Policy::time_limit`)",
             "result is too large",
             "different content",
             "no usable ID",

@@ -14,6 +14,8 @@ use rdkafka::types::RDKafkaApiKey as Api;
 use crate::capture::capture_logs;
 
 const RETENTION: Duration = Duration::from_secs(8 * 86_400);
+const COMPACTED: &str = "is compacted, so a consumer that lags gets only the newest message of each key. With the format \
+    `Debezium` it loses deletions";
 
 /// Asserts that the check finds exactly the `expected` problems, and that a worker logs each in the same words.
 async fn assert_agree(
@@ -43,7 +45,7 @@ async fn check_and_worker_agree_on_topic_settings() {
     let (mut topics, mut expected) = (Vec::new(), Vec::new());
     for (setting, value, warning) in [
         ("cleanup.policy", "delete", None),
-        ("cleanup.policy", "compact,delete", Some("is compacted")),
+        ("cleanup.policy", "compact,delete", Some(COMPACTED)),
         ("retention.bytes", "1000000", Some("has retention.bytes")),
         ("retention.ms", "60000", Some("deletes messages after 1min")),
         ("retention.ms", "-1", Some("keeps messages forever")),

@@ -249,7 +249,7 @@ pub(in crate::flow) async fn run(
                 flow,
                 key = without_span(&claim.key),
                 ?time_limit,
-                "the handler exceeded its time limit and was cancelled{hint}"
+                "the handler exceeded its time limit (`Policy::time_limit`) and was cancelled{hint}"
             );
             let error = format!("the handler exceeded its time limit of {time_limit:?}{hint}");
             retry_error(flow, claim, None, Some(ErrorChain::from_display(&error)))

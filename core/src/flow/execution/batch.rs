@@ -535,7 +535,7 @@ async fn run_handler(
             BatchEnd::Interrupted(Some(cause))
         }
         None => BatchEnd::Interrupted(Some(format!(
-            "the handler exceeded its time limit of {time_limit:?}{hint}"
+            "the handler exceeded its time limit (`Policy::time_limit`) of {time_limit:?}{hint}"
         ))),
     }
 }

@@ -32,6 +32,9 @@ const ALTERNATIVE: &str = "use `.format(KafkaConnect)` with an ID source that is
 /// [`KafkaConnect`](super::KafkaConnect). The event type is `op`. Tombstones, heartbeats and transaction markers are
 /// skipped. For a record of the outbox router, the handler gets the outbox row's payload, and the ID is the header `id`.
 ///
+/// **A compacted topic can lose deletions**, because only the tombstone of a delete remains. Set the topic's
+/// `min.compaction.lag.ms` above your consumer's longest lag.
+///
 /// A change is identified by its table, LSN, operation and row, so it is a duplicate when a restarted connector resends
 /// it. There are two exceptions:
 ///
@@ -58,7 +61,8 @@ impl Format for Debezium {
     async fn decode(&self, delivery: &Delivery) -> Result<Decoded, Undecoded> {
         let is_outbox = delivery.header("id").flatten().next().is_some();
         let Some(value) = delivery.json().filter(|json| !json.is_empty()).and_then(Unwrapped::new) else {
-            // A table's tombstone only repeats the delete before it.
+            // A table's tombstone only repeats the delete before it. A resent tombstone has no ID, so it would delete
+            // a row that was created again.
             return Ok(if is_outbox { Decoded::One(Event::tombstone()) } else { Decoded::Skip });
         };
         match read_object::<Change<'_>>(&value.payload)
