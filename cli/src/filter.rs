@@ -32,7 +32,8 @@ pub(crate) struct FilterArgs {
     /// Match dead letters whose own ID, as shown by dead-letters --list, starts with this text.
     #[arg(long, alias = "letter", value_name = "ID", value_parser = not_empty)]
     dead_letter: Option<String>,
-    /// Match this header. Repeat the flag to require several.
+    /// Match this header. Repeat the flag to require several. An outbox message's address counts as the header
+    /// einmal-address.
     #[arg(long, value_name = "NAME[=VALUE]")]
     header: Vec<OsString>,
     /// Match this whole record key, routing key, subject or message group, ignoring case. Write a binary key as 0x….

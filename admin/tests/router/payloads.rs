@@ -1,6 +1,7 @@
 //! Tests of the payload views and the download.
 
 use axum::Router;
+use einmal::outbox::{Message, Producer};
 use einmal_admin::Role;
 
 use crate::fixture::{Fixture, Reply, as_reader, confirm, get, open, post, send, with_header};
@@ -87,4 +88,37 @@ async fn payload_filter_limits_an_action_and_needs_payload_access() {
     confirm(&router, &page.link_after(r#"id="archive""#), "").await;
     assert_eq!(fixture.dead_letter_ids(true).await, ["old", "ada"]);
     assert!(!open(&router, "/audit").await.text.contains("example.com"));
+}
+
+#[tokio::test]
+async fn address_of_an_outbox_message_is_shown_and_searched_like_a_header_value() {
+    let fixture = Fixture::new().await;
+    let router = fixture.admin().show_payloads_to(Role::Operate).router().unwrap();
+    let producer = Producer::new(fixture.store.clone(), ["out"]).unwrap();
+    // The second message has a header of its own that names the first customer.
+    let forwarded = Message::to("out").address("merchant-bob").header("einmal-address", "<b>merchant-ann");
+    producer.send("1", Message::to("out").address("<b>merchant-ann")).await.unwrap();
+    producer.send("2", forwarded).await.unwrap();
+    let entries = fixture.operator.entries("out", None, None, 9).await.unwrap().entries;
+    let mut ann = None;
+    for entry in &entries {
+        let waiting = format!("queue=out&entry={}", entry.handle);
+        let page = send(&router, post(&format!("/look?{waiting}")), "").await;
+        if !page.text.contains("merchant-bob") {
+            page.assert_shows(&["einmal-address<b>merchant-ann"]);
+            ann = Some(&entry.id);
+        }
+        confirm(&router, &format!("/cancel?{waiting}"), "").await;
+    }
+    let ann = ann.unwrap();
+    assert!(!open(&router, &format!("/letter?letter={ann}")).await.text.contains("merchant"));
+    let page = send(&router, post(&format!("/look?letter={ann}")), "").await;
+    page.assert_shows(&["einmal-address<b>merchant-ann"]);
+
+    let archive = "/move?action=archive&header=einmal-address&value=%3Cb%3Emerchant-ann";
+    assert_eq!(send(&fixture.router(), get(archive), "").await.status, 403);
+    confirm(&router, archive, "").await;
+    let mut archived = fixture.dead_letter_ids(true).await;
+    archived.retain(|id| id != "old");
+    assert_eq!(archived, [ann.as_str()]);
 }

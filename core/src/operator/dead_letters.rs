@@ -14,6 +14,9 @@ use crate::queue_format::{DecodedEntry, FOREIGN, StoredDeadLetter, split};
 use crate::store::queue::{Listed, QueueName};
 use crate::store::system_tables::archive_queue;
 
+/// Shows the [address](crate::outbox::Message::address) of an outbox message to an operator. It is never stored or sent.
+const ADDRESS_HEADER: &str = "einmal-address";
+
 /// How a dead letter can be redriven.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -68,6 +71,7 @@ pub struct DeadLetterInfo {
     /// Whether it is in the archive.
     pub is_archived: bool,
     /// The payload, key and headers. They are not serialized, and are omitted from a [`Group`](super::Group)'s example.
+    /// An outbox message's [address](crate::outbox::Message::address) appears as the header `einmal-address`.
     #[serde(skip)]
     pub delivery: Option<Delivery>,
     /// Retained so that its group is known without the delivery.
@@ -87,8 +91,7 @@ impl DeadLetterInfo {
         let mut delivery = stored.as_ref().map(|stored| stored.delivery.clone());
         let stored = stored.and_then(DecodedEntry::into_dead_letter);
         if stored.is_none() {
-            let key = Content::decode(&listed.body).and_then(|content| content.key.or(content.ordering_key));
-            delivery = delivery.map(|outgoing| outgoing.with_key(key));
+            delivery = delivery.map(|outgoing| with_key_and_address(outgoing, &listed.body));
         }
         let metadata = stored.as_ref().map(|stored| &stored.metadata);
         let failed_before =
@@ -140,6 +143,17 @@ impl DeadLetterInfo {
     pub(super) fn pattern(&self) -> Pattern {
         Pattern::without_names(self.error.as_deref().unwrap_or_default(), &self.carried_names)
     }
+}
+
+/// Completes an outbox message, which was decoded from `body`, for an operator.
+pub(super) fn with_key_and_address(outgoing: Delivery, body: &[u8]) -> Delivery {
+    let content = Content::decode(body).unwrap_or_default();
+    let outgoing = outgoing.with_key(content.key.or(content.ordering_key));
+    let Some(address) = content.address else { return outgoing };
+    let mut headers = vec![(ADDRESS_HEADER.into(), Some(address.into()))];
+    // A forwarded header of this name must not make the message pass for another customer's.
+    headers.extend(outgoing.headers().iter().filter(|(name, _)| &**name != ADDRESS_HEADER).cloned());
+    outgoing.with_headers(headers)
 }
 
 impl Operator {

@@ -208,6 +208,9 @@ impl Message {
     }
 
     /// Sets the address within the destination: the routing key for RabbitMQ, or the endpoint for a webhook.
+    ///
+    /// An operator sees it as the header `einmal-address`. If a delivery to a customer's endpoint fails, the relay
+    /// logs the address, unless it contains `://` or `@`.
     pub fn address(mut self, address: impl Into<String>) -> Self {
         self.content.address = Some(address.into());
         self

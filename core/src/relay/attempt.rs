@@ -8,9 +8,14 @@ use tracing::{Instrument, Level};
 use super::chain::LoadedEntry;
 use super::{ErrorClass, Outgoing, RelayContext, Target, Undelivered};
 use crate::clock::{jittered, timeout};
+use crate::error::without_middle;
+use crate::outbox::Content;
 use crate::store::LocalState;
 use crate::store::queue::{History, Taken, Verdict};
 use crate::unwind::{Caught, caught, drop_caught, panic_text};
+
+/// The number of bytes that a log line shows of an address.
+const MAX_LOGGED_ADDRESS: usize = 100;
 
 /// Sends one queue entry to the destination, enforcing the time limit and catching panics.
 pub(super) async fn deliver(
@@ -126,7 +131,8 @@ pub(super) fn decide_verdict(
     let id = entry.taken.id;
     let message = history.last_error.as_deref();
     if target.counters.may_warn(now) {
-        tracing::warn!(destination, %id, why = message, failures = history.failures, ?delay, "delivery failed; the message will be retried and blocks its ordering key until then");
+        let address = address_for_log(target, &entry.taken);
+        tracing::warn!(destination, address, %id, why = message, failures = history.failures, ?delay, "delivery failed; the message will be retried and blocks its ordering key until then");
     }
     Verdict::Wait { delay, history }
 }
@@ -135,7 +141,17 @@ pub(super) fn decide_verdict(
 pub(super) fn dead_letter(target: &Target, taken: &Taken, reason: &'static str, history: History) -> Verdict {
     let destination = target.queue.as_str();
     let last_error = history.last_error.as_deref();
-    tracing::error!(destination, id = %taken.id, reason, last_error, "the message becomes a dead letter in the store");
+    let address = address_for_log(target, taken);
+    tracing::error!(destination, address, id = %taken.id, reason, last_error, "the message becomes a dead letter in the store");
     target.counters.record_dead_letter(reason);
     Verdict::Bury { reason: reason.to_owned(), history }
+}
+
+/// Returns the name of the customer's endpoint, if the destination has such endpoints. An address that looks like a
+/// URL or an email address is left out, because it may be secret.
+fn address_for_log(target: &Target, taken: &Taken) -> Option<String> {
+    target.max_per_address?;
+    let address = str::from_utf8(Content::decode_address(&taken.body)?).ok()?;
+    let may_be_secret = address.contains("://") || address.contains('@');
+    (!may_be_secret).then(|| without_middle(address, MAX_LOGGED_ADDRESS))
 }

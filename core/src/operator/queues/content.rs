@@ -5,8 +5,8 @@
 
 use super::user_queue;
 use crate::message::delivery::Delivery;
+use crate::operator::dead_letters::with_key_and_address;
 use crate::operator::{Actor, Operator, Result};
-use crate::outbox::Content;
 use crate::queue_format::{DecodedEntry, split};
 
 /// Returns the message of an [entry](Operator::entry), and records the access in the audit log as `action`. Returns
@@ -28,8 +28,7 @@ pub async fn reveal_entry(
         return Ok(None);
     };
     if stored.key.is_none() {
-        let content = Content::decode(&stored.listed.body);
-        delivery = delivery.with_key(content.and_then(|content| content.key.or(content.ordering_key)));
+        delivery = with_key_and_address(delivery, &stored.listed.body);
     }
     split::load(&operator.store, queue.as_str(), &mut delivery).await?;
     let what = format!("payload of {:?} in the queue {:?}", stored.id(), queue.as_str());

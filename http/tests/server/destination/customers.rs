@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
 use einmal::Backoff;
+use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use einmal::store::queue::{ListKind, QueueName};
 use einmal_http::webhook::{Endpoints, EndpointsError, WebhookDestinationBuilder};
 
@@ -240,5 +241,82 @@ async fn redrive_after_a_410_calls_the_endpoint_again() {
     tokio::select! {
         ended = relay.run(CancellationToken::new()) => panic!("{ended:?}"),
         () = redrive => assert_eq!((relay.summary()[0].sent, mock.requests()), (1, 2)),
+    }
+}
+
+/// Returns what a relay logs about the first failure of `message`.
+async fn failure_log(destination: WebhookDestination, message: Message) -> String {
+    // Without the global subscriber, `tracing` would disable an event that another test reaches first.
+    Logs::warnings();
+    let logs = Logs::default();
+    let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    run_relay(destination, vec![message], async |relay| {
+        while relay.summary()[0].failed == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+    assert_eq!(logs.count(&["relay::attempt"]), 1, "{}", logs.text());
+    logs.lines(&["relay::attempt"]).remove(0)
+}
+
+#[tokio::test]
+async fn log_line_of_a_failure_names_the_customer() {
+    let mock = Mock::new().await;
+    let registry = EndpointRegistry::new([("ann", mock.url())]);
+    let long = format!("shop-{}-end", "ä".repeat(120));
+    let shortened = format!("shop-{} … {}-end", "ä".repeat(21), "ä".repeat(22));
+    for (address, status, event, shown) in [
+        ("ann", "401", "will be retried", "ann"),
+        ("ann", "503", "will be retried", "ann"),
+        ("ann", "410", "becomes a dead letter", "ann"),
+        ("missing", "200", "becomes a dead letter", "missing"),
+        ("a\n\"b\u{202e}", "200", "becomes a dead letter", r#"a\n\"b\u{202e}"#),
+        (&long, "200", "becomes a dead letter", &shortened),
+    ] {
+        let line =
+            failure_log(customers(&registry).build().unwrap(), message_with(status).address(address)).await;
+        assert!(line.contains(event) && line.contains(&format!(r#" address="{shown}""#)), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn log_line_leaves_out_an_address_that_may_be_secret_or_names_no_customer() {
+    let mock = Mock::new().await;
+    let registry = EndpointRegistry::new([]);
+    let hidden_by_shortening = format!("{0}@{0}", "x".repeat(100));
+    for address in ["https://example.com/hooks/token", "ann@example.com", &hidden_by_shortening] {
+        let line =
+            failure_log(customers(&registry).build().unwrap(), message_with("200").address(address)).await;
+        assert!(!line.contains("address="), "{line}");
+    }
+    let single = WebhookDestination::to(Endpoint::new(mock.url(), [SECRET]).unwrap()).build().unwrap();
+    let line = failure_log(single, message_with("500").address("ann")).await;
+    assert!(!line.contains("address="), "{line}");
+}
+
+#[tokio::test]
+async fn address_is_not_sent_as_a_header_after_a_redrive() {
+    let mock = Mock::new().await;
+    let registry = EndpointRegistry::new([]);
+    let store = MemoryStore::default();
+    store.queue().unwrap().push(entries([message_with("200").address("ann")]).await).await.unwrap();
+    let destination = customers(&registry).build().unwrap();
+    let relay = Relay::builder(store.clone()).destination("out", destination).build().unwrap();
+    let operator = Operator::new(store);
+    let filter = Filter { headers: vec![("einmal-address".into(), Some("ann".into()))], ..Filter::default() };
+    let redrive = async {
+        while operator.select(&Filter::default()).await.unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        registry.urls.lock().unwrap().insert("ann".into(), mock.url());
+        let selection = operator.select(&filter).await.unwrap();
+        assert_eq!(selection.len(), 1);
+        operator.redrive(&selection, &RedriveOptions::default(), &Actor::new("ada", "added")).await.unwrap();
+        wait_sent(&relay, 1).await;
+    };
+    tokio::select! {
+        ended = relay.run(CancellationToken::new()) => panic!("{ended:?}"),
+        () = redrive => assert!(!mock.received.borrow()[0].headers().contains_key("einmal-address")),
     }
 }

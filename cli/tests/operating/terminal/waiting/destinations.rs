@@ -2,11 +2,12 @@
 
 use einmal::jobs::Job;
 use einmal::outbox::Message;
+use serde_json::{Value, json};
 
 use super::{HOUR, Kind, Site, payload, until};
 use crate::admin_ui::browser::Browser;
 use crate::admin_ui::server::{Server, TOKEN};
-use crate::terminal::assert_contains;
+use crate::terminal::{assert_contains, printed};
 
 #[test]
 fn commands_that_would_skip_many_messages_of_a_destination_are_refused() {
@@ -104,4 +105,46 @@ fn followers_leave_when_a_failing_outbox_message_is_cancelled_in_the_browser() {
     until("the followers", || site.receiver.effects("").len() == followers.len());
     assert_eq!(site.receiver.effects(""), followers);
     assert_eq!(site.dead_letters(Kind::Outbox), [first]);
+}
+
+#[test]
+fn address_is_shown_with_a_payload_and_selects_the_dead_letters_of_one_customer() {
+    let kind = Kind::Endpoint;
+    let site = Site::on_sled(&[kind]);
+    let send = |name: &str, address: &str| {
+        let message = Message::to(kind.queue()).address(address).payload(payload(name, ""));
+        let id = site.send_to_outbox(name, vec![message]).remove(0);
+        site.until_failed(kind, &id, 1);
+        id
+    };
+    let first = send("a-0", "merchant-ann");
+    let second = send("b-0", "merchant-bob");
+    let show = |line: &str| printed(&site.run(0, line));
+    let header = "einmal-address=merchant-ann";
+    assert_contains(&show(&format!("get --payload {first}")), &[header]);
+    assert!(!show(&format!("get {first}")).contains("merchant"));
+
+    for id in [&first, &second] {
+        site.expect_exit(0, &format!("queue dead-letter {} {id} --yes", kind.queue()));
+    }
+    until("both dead letters", || site.dead_letters(kind).len() == 2);
+    assert_contains(&show("dead-letters --payload"), &[header, "einmal-address=merchant-bob"]);
+    let exported = site.run(0, &format!("dead-letters --payload --json --header {header}"));
+    let exported: Vec<Value> = serde_json::from_slice(&exported.stdout).unwrap();
+    let headers = Vec::from_iter(exported.iter().map(|dead_letter| &dead_letter["headers"]));
+    assert_eq!(headers, [&json!([["einmal-address", { "text": "merchant-ann" }]])]);
+
+    // The archive has the same header, and a dead letter that returns from it has gained no second one.
+    assert_eq!(site.json(&format!("archive --header {header} --yes"))["count"], 1);
+    assert_eq!(site.json(&format!("unarchive --header {header} --yes"))["count"], 1);
+    assert_eq!(show("dead-letters --payload").matches(header).count(), 1);
+
+    site.receiver.fix("a-0");
+    site.receiver.fix("b-0");
+    site.expect_exit(0, &format!("redrive --header {header} --yes"));
+    until("the delivery", || site.receiver.effects("") == ["a-0"]);
+    assert_eq!(site.dead_letters(kind), [second]);
+    for line in ["dead-letters --list", "dead-letters --list --json", "audit"] {
+        assert!(!show(line).contains("merchant"), "{line}");
+    }
 }
