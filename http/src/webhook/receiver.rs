@@ -16,7 +16,6 @@ mod refusals;
 mod rejection;
 mod tenants;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -118,8 +117,7 @@ struct ReceiverState {
     unusable: Arc<UnusableMessages>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: ModeSwitch,
-    /// The monotonic time of the last warning for each reason of refusal.
-    warned_at: Mutex<BTreeMap<&'static str, Duration>>,
+    warned_at: Mutex<refusals::RecentWarnings>,
 }
 
 impl ReceiverState {
@@ -212,11 +210,11 @@ where
     let body = match body::read(body, endpoint.max_body, &*endpoint.clock, timeout).await {
         ReadResult::Whole { bytes, .. } => bytes,
         ReadResult::TooLong(_) => {
-            refusals::report(&endpoint, "too_large", "the body is larger than `max_body`");
+            refusals::report(&endpoint, None, "too_large", "the body is larger than `max_body`");
             return Err(problem::body_too_long(endpoint.max_body));
         }
         ReadResult::TimedOut(_) => {
-            refusals::report(&endpoint, "stalled", "the body has made no progress for a minute");
+            refusals::report(&endpoint, None, "stalled", "the body has made no progress for a minute");
             return Err(problem::body_stalled());
         }
         ReadResult::Broken => return Err(problem::body_broken()),
@@ -226,6 +224,7 @@ where
         Webhook { uri: &parts.uri, headers: &parts.headers, body: &body, at: endpoint.clock.wall() };
     let sender = loss::find_sender(&endpoint, &webhook).await?;
     let provider = &*sender.provider;
+    let tenant = sender.tenant.as_deref();
     // In `accept` mode, a webhook whose sender does not retry is lost if it is refused. Such a webhook is accepted
     // even during a drain.
     let is_only_delivery = !provider.comes_back && endpoint.accepts();
@@ -244,23 +243,23 @@ where
         Err(Refused::Events) => {
             endpoint.unusable.record(&Refused::Events.to_string());
             let whole = delivery(Event::new(None, body), &endpoint.position, &sender.headers(&parts.headers));
-            let published = dead_letter_whole_body(&endpoint, whole).await;
+            let published = dead_letter_whole_body(&endpoint, tenant, whole).await;
             return loss::count(&endpoint, is_only_delivery, published)
                 .map(|()| provider.received.response());
         }
         Err(Refused::Unavailable) if is_only_delivery => {
-            let problem = refuse(&endpoint, Refused::Unavailable);
+            let problem = refuse(&endpoint, tenant, Refused::Unavailable);
             loss::report_unverified(&endpoint);
             return Err(problem);
         }
         Err(refused) => {
             refusals::report_encoding(&endpoint, &parts.headers, refused);
-            return Err(refuse(&endpoint, refused));
+            return Err(refuse(&endpoint, tenant, refused));
         }
     };
     // 3. Store or handle the events, and respond to the sender.
     let headers = sender.headers(&parts.headers);
-    let origin = if sender.tenant.is_some() { origin::of_tenants() } else { origin::from_request(&parts) };
+    let origin = if tenant.is_some() { origin::of_tenants() } else { origin::from_request(&parts) };
     let processed =
         process_events(Arc::clone(&endpoint), sender.clone(), events, headers, origin, is_only_delivery)
             .await;
@@ -336,10 +335,10 @@ async fn handle_other_method<B>(
     let body = &Bytes::new();
     let at = endpoint.clock.wall();
     let webhook = Webhook { uri: &parts.uri, headers: &parts.headers, body, at };
-    let provider = Sender::find(endpoint, &webhook).await?.provider;
+    let Sender { provider, tenant } = Sender::find(endpoint, &webhook).await?;
     if let Some((_, handshake)) = provider.handshakes.iter().find(|(method, _)| *method == parts.method) {
         return handshake(&webhook).map(|reply| reply.response()).map_err(|refused| {
-            refusals::report(endpoint, "handshake", refused);
+            refusals::report(endpoint, tenant.as_deref(), "handshake", refused);
             refusal_problem(refused)
         });
     }
@@ -390,9 +389,13 @@ fn forwarded_headers(provider: &Provider, headers: &HeaderMap) -> Vec<Header> {
 }
 
 /// Dead-letters a whole webhook whose body cannot be split into events.
-async fn dead_letter_whole_body(endpoint: &ReceiverState, whole: Delivery) -> Result<(), Problem> {
+async fn dead_letter_whole_body(
+    endpoint: &ReceiverState,
+    tenant: Option<&str>,
+    whole: Delivery,
+) -> Result<(), Problem> {
     let dead_letters = endpoint.dead_letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
-    let dead_letters = dead_letters.ok_or_else(|| refuse(endpoint, Refused::Events))?;
+    let dead_letters = dead_letters.ok_or_else(|| refuse(endpoint, tenant, Refused::Events))?;
     let reason = DeadLetterReason::BadId(Refused::Events.to_string());
     publish(endpoint, &**dead_letters, DeadLetter::from_message(whole, reason, endpoint.clock.wall())).await
 }
@@ -413,8 +416,8 @@ async fn publish(
     Ok(())
 }
 
-fn refuse(endpoint: &ReceiverState, refused: Refused) -> Problem {
-    refusals::report(endpoint, refusals::reason(refused), refused);
+fn refuse(endpoint: &ReceiverState, tenant: Option<&str>, refused: Refused) -> Problem {
+    refusals::report(endpoint, tenant, refusals::reason(refused), refused);
     refusal_problem(refused)
 }
 

@@ -10,6 +10,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::NotNow;
+
 use super::{ReceiverState, Sender, refusal_problem, refusals};
 use crate::names;
 use crate::problem::Problem;
@@ -34,14 +36,15 @@ pub(super) async fn find_sender(endpoint: &ReceiverState, webhook: &Webhook<'_>)
     let mut guards = None;
     let found = loop {
         let found = Sender::try_find(endpoint, webhook).await;
-        let is_temporary = found.as_ref().is_err_and(|error| !error.is_permanent);
-        if !is_temporary || watch.elapsed() + delay > LAST_LOOKUP {
+        let Err(error) = &found else { break found };
+        if error.is_permanent || watch.elapsed() + delay > LAST_LOOKUP {
             break found;
         }
         guards = guards.or_else(|| Some((tenants.repeating.try_acquire().ok()?, endpoint.tasks.enter()?)));
         if guards.is_none() {
             break found;
         }
+        report_repeated_lookup(endpoint, &error.cause);
         endpoint.clock.sleep(delay).await;
         delay *= 2;
     };
@@ -51,6 +54,18 @@ pub(super) async fn find_sender(endpoint: &ReceiverState, webhook: &Webhook<'_>)
         report_unverified(endpoint);
         Err(problem)
     })
+}
+
+/// Logs the error now, because the sender may disconnect before the last lookup. The line shares its limit with that of
+/// the refusal, which has the same cause.
+fn report_repeated_lookup(endpoint: &ReceiverState, problem: &NotNow) {
+    if refusals::is_warning_due(endpoint, refusals::reason(Refused::Unavailable)) {
+        tracing::warn!(
+            endpoint = %endpoint.position,
+            %problem,
+            "cannot verify a webhook yet; the lookup is repeated while the sender waits (logged at most once a minute)"
+        );
+    }
 }
 
 /// Counts a loss if it is dropped before its [`end`](Self::end), because the sender has stopped waiting.

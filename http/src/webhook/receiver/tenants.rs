@@ -59,7 +59,8 @@ impl WebhookReceiver {
     /// ```
     ///
     /// The sender gets 401 if either function returns `None`, and 503 if the lookup fails or takes more than 10 s. The
-    /// lookup's error is logged, so keep secrets out of it.
+    /// lookup's error is logged, so keep secrets out of it. The warning about a refused webhook names its tenant if the
+    /// lookup has found it.
     ///
     /// In `accept` mode, a failed lookup is repeated for up to 7 s, and the request then counts as
     /// [lost](crate::names::WEBHOOKS_LOST). Neither happens if an earlier lookup has shown that the tenant's sender
@@ -174,7 +175,7 @@ impl Sender {
 
     /// Reports a failed lookup, and returns the problem for the sender.
     pub(super) fn lookup_problem(endpoint: &ReceiverState, not_now: &NotNow) -> Problem {
-        refusals::report(endpoint, refusals::reason(Refused::Unavailable), not_now);
+        refusals::report(endpoint, None, refusals::reason(Refused::Unavailable), not_now);
         refusal_problem(Refused::Unavailable)
     }
 
@@ -190,7 +191,9 @@ impl Sender {
             Some(name) => tenants.look_up(name, &*endpoint.clock).await?,
             None => None,
         };
-        let Some(sender) = found else { return Ok(Err(refuse(endpoint, Refused::Unexpected("tenant")))) };
+        let Some(sender) = found else {
+            return Ok(Err(refuse(endpoint, None, Refused::Unexpected("tenant"))));
+        };
         if sender.provider.result_content_type.is_some()
             && endpoint.accepts()
             && refusals::is_warning_due(endpoint, "reading")

@@ -335,3 +335,80 @@ async fn redrive_finds_the_id_in_the_corrected_fields() {
         assert_eq!(endpoint.runs().await, [id]);
     }
 }
+
+/// Captures the warnings of this thread until the guard is dropped.
+fn capture_warnings() -> (Logs, tracing::dispatcher::DefaultGuard) {
+    // Without the global subscriber, `tracing` would disable an event that another test reaches first.
+    Logs::warnings();
+    let logs = Logs::default();
+    let guard = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    (logs, guard)
+}
+
+#[tokio::test]
+async fn refusal_names_each_known_tenant_once_a_minute_and_never_in_health_or_metrics() {
+    for accepts in [false, true] {
+        let recorder = DebuggingRecorder::new();
+        let _recording = metrics::set_default_local_recorder(&recorder);
+        let (logs, _guard) = capture_warnings();
+        let endpoint = Endpoint::new(tenants(), accepts);
+        for minute in 1..=2 {
+            for tenant in ["shop-a", "shop-b", "unknown", "shop-a", "shop-b"] {
+                // An unsigned request must not hide the wrong secret.
+                let unsigned = Request::post(format!("/{tenant}")).body(Full::default()).unwrap();
+                assert_eq!(endpoint.fetch(unsigned).await.status, 401);
+                assert_eq!(endpoint.fetch(request(tenant, "other", "1", "{}")).await.status, 401);
+            }
+            for tenant in [r#"tenant="shop-a""#, r#"tenant="shop-b""#] {
+                assert_eq!(logs.count(&[tenant, "signature is invalid"]), minute, "{}", logs.text());
+            }
+            endpoint.clock.advance(Duration::from_secs(60));
+        }
+        let handshake = Request::get("/meta?hub.mode=subscribe&hub.verify_token=wrong&hub.challenge=42");
+        assert_eq!(endpoint.fetch(handshake.body(Full::default()).unwrap()).await.status, 401);
+        assert_eq!(logs.count(&[r#"tenant="meta""#, "handshake"]), 1);
+        assert_eq!(logs.count(&[r#"tenant="unknown""#]), 0);
+        assert!(endpoint.receiver.health().read().reasons.is_empty());
+        assert!(!format!("{:?}", recorder.snapshotter().snapshot().into_vec()).contains("shop-a"));
+    }
+}
+
+#[tokio::test]
+async fn refusals_of_many_tenants_log_a_bounded_number_of_lines() {
+    let (logs, _guard) = capture_warnings();
+    let endpoint = Endpoint::new(tenants(), false);
+    for minute in 1..=2 {
+        for number in 0..100 {
+            let tenant = format!("shop-{minute}-{number}");
+            assert_eq!(endpoint.fetch(request(&tenant, "other", "1", "{}")).await.status, 401);
+        }
+        assert_eq!(logs.count(&["webhook refused"]), 20 * minute);
+        endpoint.clock.advance(Duration::from_secs(60));
+    }
+}
+
+#[tokio::test]
+async fn tenant_is_escaped_and_shortened_in_the_log() {
+    let (logs, _guard) = capture_warnings();
+    let name = format!("a\"\u{202e}{}z", "x".repeat(200));
+    let lookup = |_| async { Ok(Some(Provider::github(["secret"])?)) };
+    let endpoint =
+        Endpoint::new(WebhookReceiver::per_tenant("shops", move |_| Some(name.clone()), lookup), false);
+    assert_eq!(endpoint.post("a", "1", "{}").await, 401);
+    let shown = format!(r#"tenant="a\"\u{{202e}}{}…""#, "x".repeat(95));
+    assert_eq!(logs.count(&[&shown]), 1, "{}", logs.text());
+}
+
+#[tokio::test]
+async fn error_of_a_repeated_lookup_is_logged_once_a_minute_although_the_sender_disconnects() {
+    let (logs, _guard) = capture_warnings();
+    let endpoint = Endpoint::new(tenants(), true);
+    for minute in 1..=2 {
+        for _ in 0..5 {
+            let response = endpoint.receiver.clone().oneshot(request("down", "down", "1", "{}"));
+            assert!(futures_util::FutureExt::now_or_never(response).is_none());
+            assert_eq!(logs.count(&[r#"the tenant "down" failed: the database is down"#]), minute);
+        }
+        endpoint.clock.advance(Duration::from_secs(60));
+    }
+}
