@@ -154,3 +154,14 @@ async fn messages_in_flight_are_explained_only_during_a_pause() {
         assert_eq!(page.contains("Messages in flight wait"), is_explained, "{page}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn overview_says_that_no_worker_is_running_while_only_routes_run() {
+    let store = MemoryStore::default();
+    let settings = einmal::Settings::new(Scope::new("http:").unwrap());
+    let routes = einmal::Idempotent::without_handler(store.clone(), settings).unwrap();
+    let endpoint = einmal::__private::monitor_routes(&routes, None);
+    (0..3).for_each(|_| endpoint.record_failure(&crate::fixture::key("a"), "the bank is down"));
+    let page = send(&router(Operator::new(store)), get("/overview?wait=1"), "").await;
+    page.assert_shows(&["the bank is down", "No worker is running. A redrive waits"]);
+}

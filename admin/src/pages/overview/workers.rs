@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use einmal::__private::endpoints_of;
 use einmal::Scope;
 use einmal::operator::{Pause, Queue, Report, WorkerStatus};
 use maud::{Markup, html};
@@ -62,9 +61,6 @@ pub(super) fn render(
     });
     let workers = status.reports.iter().map(|report| worker_row(report, is_paused(&report.scope)));
     let if_empty = match status.is_live {
-        true if !endpoints_of(status).is_empty() => {
-            "Only HTTP routes and webhooks are running, and they need no worker."
-        }
         true => "No worker is running. A redrive waits until a worker for its scope starts.",
         false => "No worker has processed a message recently.",
     };

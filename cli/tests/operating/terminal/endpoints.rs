@@ -65,11 +65,10 @@ fn pause_names_the_parts_of_a_scope_that_keep_running() {
 }
 
 #[test]
-fn stats_does_not_miss_a_worker_in_a_service_with_only_routes() {
+fn stats_says_that_no_worker_is_reporting_while_only_routes_run() {
     let test = TestWorker::empty();
     let service = service(&test).serve(listener().0, Router::new());
     let _running = test.runtime.block_on(async { Running::start(service) });
     until("a report", || test.expect_exit(0, "stats").contains("webhook:shop/orders"));
-    let stats = test.expect_exit(0, "stats");
-    assert!(!stats.contains("No worker"), "{stats}");
+    assert_contains(&test.expect_exit(0, "stats"), &["webhook:shop/orders", "No worker is reporting."]);
 }
