@@ -22,8 +22,7 @@ pub(crate) async fn paused<'a>(
 ) -> Result<Vec<&'a str>, Problem> {
     let mut paused = Vec::new();
     for queue in queues.iter().filter(|queue| pauses.iter().any(|pause| pause.holds_queue(&queue.name))) {
-        // An empty destination is recognized by its name, because the queue of every worker has a prefix.
-        if queue.name.contains(':') && !is_destination(operator, &queue.name).await? {
+        if !is_destination(operator, &queue.name).await? {
             paused.push(queue.name.as_str());
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use einmal::jobs::{Job, Jobs};
-use einmal::operator::{Operator, Reading};
+use einmal::operator::{Actor, Operator, Reading};
 use einmal::outbox::{Message, Producer};
 use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
 use einmal::{Context, Delivery, Failure, MemoryStore, Position, Scope};
@@ -145,4 +145,18 @@ async fn queue_with_a_hashed_name_belongs_to_its_scope() {
     operator.collect(&[dead_letter], None, Reading::Moves).await.unwrap();
     let queue = operator.overview().await.unwrap().queues.remove(0);
     assert!(!queue.name.ends_with(own.as_str()) && queue.belongs_to(&own) && !queue.belongs_to(&other));
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_job_queue_is_called_paused_whatever_its_prefix() {
+    for prefix in ["jobs:", "staging"] {
+        let fixture = Fixture::new().await;
+        let jobs = Jobs::builder(fixture.store.clone(), "emails").prefix(prefix).build().unwrap();
+        fixture.operator.pause(&Scope::new(jobs.name()).unwrap(), &Actor::new("ada", "")).await.unwrap();
+        jobs.enqueue(Job::new("welcome", "")).await.unwrap();
+        let page = send(&fixture.router(), get("/queues"), "").await;
+        page.assert_shows(&[&format!("{}paused", jobs.name())]);
+        let overview = send(&fixture.router(), get("/overview"), "").await.visible();
+        assert!(!overview.contains("no worker or relay"), "{overview}");
+    }
 }
