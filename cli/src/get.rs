@@ -136,22 +136,27 @@ async fn search(
         }
         None => find(operator, id, reads_everything).await?,
     };
-    let WaitingMessages { found: waiting, unread_queues } =
-        find_waiting(operator, scope, id, reads_everything).await?;
-    keys.extend(waiting.iter().map(|(key, _)| key.clone()));
+    // A record says whether its message still waits, and its history then finds the queue.
+    let has_record = match keys.first() {
+        Some(key) if scope.is_some() && !reads_everything => operator.key(key).await?.is_some(),
+        _ => false,
+    };
+    let waiting = match has_record {
+        true => WaitingMessages::default(),
+        false => find_waiting(operator, scope, id, reads_everything).await?,
+    };
+    keys.extend(waiting.found.iter().map(|(key, _)| key.clone()));
     let mut found = Vec::new();
     for dedup_key in keys {
         let past_redrives = operator.past_redrives(&dedup_key).await?;
-        let mut history = operator.history(&dedup_key).await?;
-        if let Some((_, stored)) = waiting.iter().find(|(key, _)| *key == dedup_key) {
-            history.stored = Some(stored.clone());
-        }
+        let history = waiting.history(operator, &dedup_key).await?;
         let queue_entry = history.stored.as_ref().and_then(entry_of).cloned();
         found.push(MessageHistory { dedup_key, history, past_redrives, queue_entry });
     }
     found
         .retain(|found| found.exists() || !found.history.audit.is_empty() || !found.past_redrives.is_empty());
-    Ok(Search { found, skipped_scopes: !is_complete, unread_queues: unread_queues.into_iter().collect() })
+    let unread_queues = waiting.unread_queues.into_iter().collect();
+    Ok(Search { found, skipped_scopes: !is_complete, unread_queues })
 }
 
 async fn show(global: &GlobalArgs, args: &GetArgs, store: &Store, found: &[MessageHistory]) -> Result<()> {

@@ -1,6 +1,6 @@
 //! The page for a single message: its state, its steps, its error, its dead letters and its audit entries.
 
-use einmal::__private::{entry_of, find_waiting, is_cancelled};
+use einmal::__private::{WaitingMessages, entry_of, find_waiting, is_cancelled};
 use einmal::operator::{Key, StepInfo, StoredMessage, error_heading};
 use einmal::store::State;
 use einmal::{StepState, Timestamp};
@@ -23,7 +23,11 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 async fn render(context: RequestContext) -> PageResult {
     let key = context.key()?;
     let operator = context.operator();
-    let history = operator.history(&key).await?;
+    let waiting = match operator.key(&key).await? {
+        Some(_) => WaitingMessages::default(),
+        None => find_waiting(operator, Some(key.scope()), key.id(), false).await?,
+    };
+    let history = waiting.history(operator, &key).await?;
     let now = operator.now();
     let params = Params::for_key(&key);
     // The buttons act on the dead letter that a redrive would run, or else on the newest one.
@@ -39,9 +43,6 @@ async fn render(context: RequestContext) -> PageResult {
     let is_outgoing = history.key.is_none()
         && (entry.is_some_and(|entry| entry.key.is_none())
             || current.is_some_and(|current| current.key.is_none()));
-    let is_unknown = history.key.is_none() && history.stored.is_none() && current.is_none();
-    let has_unread_queues = is_unknown
-        && !find_waiting(operator, Some(key.scope()), key.id(), false).await?.unread_queues.is_empty();
     let body = html! {
         (heading)
         @if current.is_none() && history.key.as_ref().is_some_and(|key| key.state == State::Failed && !is_cancelled(key)) {
@@ -59,7 +60,7 @@ async fn render(context: RequestContext) -> PageResult {
                 None => p.empty {
                     "There is no record of this message in the scope " (short_text(key.scope().as_str())) ". "
                     @if current.is_some() { "It was forgotten, or its retention has expired." }
-                    @else if has_unread_queues {
+                    @else if !waiting.unread_queues.is_empty() {
                         "It may wait in a queue that is too long to search here. "
                         code { "einmal get --all-scopes" } " reads all of it."
                     }

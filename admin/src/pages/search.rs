@@ -44,7 +44,7 @@ async fn render(context: RequestContext) -> PageResult {
         keys = context.operator().keys_in_known_scopes(&id).await?;
     }
     let is_first_page = context.query.get("after").is_none();
-    let WaitingMessages { found: mut waiting, unread_queues } = match is_first_page {
+    let WaitingMessages { found: mut waiting, unread_queues, .. } = match is_first_page {
         true => find_waiting(context.operator(), None, &id, false).await?,
         false => WaitingMessages::default(),
     };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::queues::locate::{Sent, WaitingMessages};
 use super::steps::decide_with_rerun;
 use super::waiting_ids::retention_of_force;
 use super::{
@@ -289,10 +290,19 @@ impl Operator {
     /// # Errors
     /// When the store fails.
     pub async fn history(&self, key: &DedupKey) -> Result<KeyHistory> {
+        self.history_after(&WaitingMessages::default(), key).await
+    }
+
+    /// Returns the history of `key`, without repeating an `earlier` search for its ID.
+    pub(super) async fn history_after(
+        &self,
+        earlier: &WaitingMessages,
+        key: &DedupKey,
+    ) -> Result<KeyHistory> {
         let letters = self.dead_letters_of(key).await?;
         let record = self.call(self.store.get(key)).await?;
         let now = self.call(self.store.store_time()).await?;
-        let stored = Box::pin(self.stored_message(key, record.as_ref())).await?;
+        let stored = Box::pin(self.stored_message(key, record.as_ref(), earlier)).await?;
         let mut state = record.as_ref().map(|record| Key::from_record(key.clone(), record, now));
         if let (Some(state @ Key { not_before: Some(_), .. }), Some(stored)) = (&mut state, &stored) {
             // The queue decides when a stored message runs.
@@ -418,11 +428,12 @@ impl Operator {
         decision: Decision,
         actor: &Actor,
     ) -> Result<Decided> {
-        match self.is_sent_job(key).await? {
+        match self.find_sent(key).await? {
             None => Ok(Decided::Absent),
-            Some(false) => Ok(REFUSED_OUTGOING),
-            Some(true) if decision == Decision::Release => Ok(REFUSED_NOT_RUN),
-            Some(true) => {
+            Some(Sent::ToDestination) => Ok(REFUSED_OUTGOING),
+            Some(_) if decision == Decision::Release => Ok(REFUSED_NOT_RUN),
+            Some(Sent::ToWorker { refusal_to_fail: Some(reason) }) => Ok(Decided::Refused(reason)),
+            Some(Sent::ToWorker { refusal_to_fail: None }) => {
                 self.record(actor, decision.name(), "it had not run yet".to_owned(), Some(key)).await?;
                 let reason = FailReason::by_operator(&actor.who, &actor.why);
                 Ok(self.claim_and_release(key, None, Some(reason)).await?)

@@ -142,7 +142,8 @@ struct StoredEntry {
     /// The key that is stored in the entry.
     key: Option<DedupKey>,
     /// The key under which a worker claims it. That is `key`, unless a plain outbox message was sent to a job queue.
-    /// It is `None` for a destination's message, which is never claimed.
+    /// Such a message is claimed in its worker's scope, so only a record confirms this key. It is `None` for a
+    /// destination's message, which is never claimed.
     claimed_key: Option<DedupKey>,
     is_redriven: bool,
     /// The topic or queue whose consumer must run it.

@@ -180,6 +180,10 @@ impl Operator {
         key: &DedupKey,
         record: Option<&Record>,
     ) -> Result<EntryChange> {
+        // Only a worker that takes the entry publishes the pending dead letter, and lets the key expire.
+        if record.is_some_and(|record| matches!(record.phase, Phase::Owed(_))) {
+            return Ok(ENDED);
+        }
         let change = self.cancel_key(key, record).await?;
         if ![EntryChange::Applied, ENDED].contains(&change) {
             return Ok(change);
@@ -196,13 +200,12 @@ impl Operator {
     /// Claims `key`, and ends it as cancelled. That outcome promises that the job had no effect.
     async fn cancel_key(&self, key: &DedupKey, record: Option<&Record>) -> Result<EntryChange> {
         // Refuse without a claim where possible, because the claim shortens the record's retention.
-        match record.map(|record| (&record.phase, record.counters.interruptions)) {
-            Some(
-                (Phase::InProgress { started: true, .. }, _)
-                | (Phase::InProgress { .. } | Phase::Released { .. }, 1..),
-            ) => return Ok(INTERRUPTED),
-            Some((Phase::Owed(_), _)) => return Ok(ENDED),
-            _ => {}
+        if let Some(
+            (Phase::InProgress { started: true, .. }, _)
+            | (Phase::InProgress { .. } | Phase::Released { .. }, 1..),
+        ) = record.map(|record| (&record.phase, record.counters.interruptions))
+        {
+            return Ok(INTERRUPTED);
         }
         let unlimited = i32::MAX.cast_unsigned();
         let rules = Rules {

@@ -17,6 +17,9 @@ use crate::store::system_tables::is_consumer_queue;
 
 const ONLY_COPY: &str = "the store has the only copy of this message; dead-letter it instead";
 const REDRIVEN: &str = "it came from a redrive, and cancelling would lose it; dead-letter it instead";
+const DELAYED: &str = "it is scheduled for later, and has not failed; cancel it instead";
+const UNKNOWN_SCOPE: &str = "it is a plain outbox message, and only its worker knows its scope; cancel it instead, \
+     which makes it a dead letter";
 
 /// How an entry came into its queue, which decides what an operator can do with it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,6 +63,19 @@ impl Kind {
             (Self::Consumed, _) => Some(ONLY_COPY),
             (Self::SentJob, EntryState::Running) => Some(UNSTOPPABLE),
             _ => None,
+        }
+    }
+}
+
+impl StoredEntry {
+    /// Returns why marking the entry's key as failed would not make a worker dead-letter it.
+    pub(super) fn refusal_to_fail(&self, record: Option<&Record>) -> Option<&'static str> {
+        if !self.delay.is_zero() && !self.awaits_retry() {
+            Some(DELAYED)
+        } else if self.key.is_none() && record.is_none() {
+            Some(UNKNOWN_SCOPE)
+        } else {
+            None
         }
     }
 }
@@ -153,7 +169,7 @@ impl Operator {
         let kind = Kind::new(queue, &stored, note.is_some());
         let cancel_requested = note.is_some_and(|note| note.cancel);
         let is_changeable = kind != Kind::Placeholder && state != EntryState::Running;
-        let is_delayed = !stored.delay.is_zero() && !stored.awaits_retry();
+        let can_fail = stored.refusal_to_fail(record.as_ref()).is_none();
         // `run-now` succeeds on a failed outbox message even if its backoff has just ended.
         let is_relays_retry = stored.is_for_destination() && stored.awaits_retry();
         let entry = QueueEntry {
@@ -172,7 +188,7 @@ impl Operator {
             cancel_requested,
             can_cancel: kind.refusal_to_cancel(state).is_none() && !cancel_requested,
             can_run_now: is_changeable && (state == EntryState::Scheduled || is_relays_retry),
-            can_dead_letter: stored.is_for_destination() || is_changeable && !is_delayed,
+            can_dead_letter: stored.is_for_destination() || is_changeable && can_fail,
             dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
             held_by,
         };

@@ -14,7 +14,7 @@ use super::{Inspected, MAX_PAGE_SIZE, QueueEntry, StoredEntry, from_hex, is_job_
 use crate::claim::{Phase, Record};
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::id::{DedupKey, MessageId, Scope};
-use crate::operator::{Operator, Result};
+use crate::operator::{KeyHistory, Operator, Result};
 use crate::queue_format::entry_id;
 use crate::store::queue::{NoteRequest, QueueName};
 use crate::store::system_tables::{is_consumer_queue, is_internal, is_queue_of};
@@ -45,6 +45,25 @@ pub struct WaitingMessages {
     pub found: Vec<(DedupKey, StoredMessage)>,
     /// The queues that may have a match, but were too long to read.
     pub unread_queues: Vec<String>,
+    /// The queues that were read to their end, and have no match.
+    without_match: Vec<QueueName>,
+}
+
+impl WaitingMessages {
+    /// Returns the [history](Operator::history) of `key`, which has the ID that this search was for. It searches a
+    /// queue again only if that has a match in another scope.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn history(&self, operator: &Operator, key: &DedupKey) -> Result<KeyHistory> {
+        operator.history_after(self, key).await
+    }
+}
+
+/// A waiting message that was sent through the outbox, and has no record.
+pub(in crate::operator) enum Sent {
+    ToDestination,
+    ToWorker { refusal_to_fail: Option<&'static str> },
 }
 
 /// How much one search may still read of the queues, beyond the first entries of their blocked keys.
@@ -88,7 +107,7 @@ pub async fn find_waiting(
                 let message = operator.describe(&queue, Some(*stored)).await?;
                 waiting.found.extend(key.map(|key| (key, message)));
             }
-            Search::Absent => {}
+            Search::Absent => waiting.without_match.push(queue),
             Search::LimitReached => waiting.unread_queues.push(queue.to_string()),
         }
     }
@@ -110,23 +129,31 @@ impl StoredEntry {
 }
 
 impl Operator {
-    /// Returns where `key` waits, if it does. `record` is the key's record.
+    /// Returns where `key` waits, if it does. `record` is the key's record, and `earlier` is a search for its ID.
     pub(in crate::operator) async fn stored_message(
         &self,
         key: &DedupKey,
         record: Option<&Record>,
+        earlier: &WaitingMessages,
     ) -> Result<Option<StoredMessage>> {
-        let Some((queue, stored)) = self.locate(key, record, ReadLimit::DEFAULT).await? else {
+        if let Some((_, message)) = earlier.found.iter().find(|(found, _)| found == key) {
+            return Ok(Some(message.clone()));
+        }
+        let Some((queue, stored)) = self.locate(key, record, ReadLimit::DEFAULT, earlier).await? else {
             return Ok(None);
         };
         Ok(Some(self.describe(&queue, stored).await?))
     }
 
-    /// Returns whether `key`, which has no record, is that of a waiting job. It is `Some(false)` for an outbox message.
-    pub(in crate::operator) async fn is_sent_job(&self, key: &DedupKey) -> Result<Option<bool>, StoreError> {
+    /// Returns what waits under `key`, which has no record.
+    pub(in crate::operator) async fn find_sent(&self, key: &DedupKey) -> Result<Option<Sent>, StoreError> {
         // A change must not miss its message, so it reads on where a query would stop.
-        let located = self.locate(key, None, ReadLimit::EVERYTHING).await?;
-        Ok(located.and_then(|(_, stored)| stored).map(|stored| !stored.is_for_destination()))
+        let located = self.locate(key, None, ReadLimit::EVERYTHING, &WaitingMessages::default()).await?;
+        let Some((_, Some(stored))) = located else { return Ok(None) };
+        Ok(Some(match stored.is_for_destination() {
+            true => Sent::ToDestination,
+            false => Sent::ToWorker { refusal_to_fail: stored.refusal_to_fail(None) },
+        }))
     }
 
     /// Makes `key` due if it is the first entry of a blocked key, so that a worker sees a change to its record.
@@ -135,9 +162,8 @@ impl Operator {
         key: &DedupKey,
         record: Option<&Record>,
     ) -> Result<(), StoreError> {
-        let Some((queue, Some(first))) = self.locate(key, record, ReadLimit::NOTHING).await? else {
-            return Ok(());
-        };
+        let located = self.locate(key, record, ReadLimit::NOTHING, &WaitingMessages::default()).await?;
+        let Some((queue, Some(first))) = located else { return Ok(()) };
         self.wake_keys(&queue, vec![first.order()]).await
     }
 
@@ -147,6 +173,7 @@ impl Operator {
         key: &DedupKey,
         record: Option<&Record>,
         mut limit: ReadLimit,
+        earlier: &WaitingMessages,
     ) -> Result<Option<(QueueName, Option<StoredEntry>)>, StoreError> {
         if record.is_some_and(|record| matches!(record.phase, Phase::Completed(_) | Phase::Failed(_))) {
             return Ok(None);
@@ -158,9 +185,19 @@ impl Operator {
         let is_own = |queue: &QueueName| has_note && is_queue_of(queue.as_str(), key.scope());
         let mut queues = self.queues_with_entries().await?;
         queues.retain(|queue| is_own(queue) || may_hold_sent(queue, Some(key.scope()), key.id()));
+        queues.retain(|queue| !earlier.without_match.contains(queue));
         queues.sort_by_key(|queue| !is_queue_of(queue.as_str(), key.scope()));
         for queue in queues {
-            match self.search_queue(&queue, Some(key.scope()), key.id(), &mut limit).await? {
+            let scope = Some(key.scope());
+            let search = if earlier.unread_queues.iter().any(|unread| unread == queue.as_str()) {
+                // The earlier search may have had no scope, which this direct lookup needs.
+                let is_wanted = |stored: &StoredEntry| stored.lookup_key(&queue).as_ref() == Some(key);
+                let first = self.find_unordered(&queue, scope, key.id().as_str(), is_wanted).await?;
+                first.map_or(Search::LimitReached, |first| Search::Found(Box::new(first)))
+            } else {
+                self.search_queue(&queue, scope, key.id(), &mut limit).await?
+            };
+            match search {
                 Search::Found(stored) => return Ok(Some((queue, Some(*stored)))),
                 Search::LimitReached if is_own(&queue) => return Ok(Some((queue, None))),
                 _ => {}
@@ -213,18 +250,28 @@ impl Operator {
         queue: &QueueName,
         scope: Option<&Scope>,
         id: &str,
+        is_wanted: impl Fn(&StoredEntry) -> bool + Copy + Send,
+    ) -> Result<Option<StoredEntry>, StoreError> {
+        match self.find_unordered(queue, scope, id, is_wanted).await? {
+            None => BlockedScan::for_query(self, queue, None).find(is_wanted).await,
+            found => Ok(found),
+        }
+    }
+
+    /// Finds a failed entry without an ordering key. It blocks the hash of its own ID, so it needs no scan.
+    async fn find_unordered(
+        &self,
+        queue: &QueueName,
+        scope: Option<&Scope>,
+        id: &str,
         is_wanted: impl Fn(&StoredEntry) -> bool + Send,
     ) -> Result<Option<StoredEntry>, StoreError> {
-        // An entry without an ordering key blocks the hash of its own ID, so it needs no scan.
         let key = scope.zip(MessageId::new(id).ok()).map(|(scope, id)| DedupKey::new(scope.clone(), id));
         let as_accepted = key.map(|key| xxh3_64(entry_id(&key).as_bytes()));
         let as_sent = Uuid::try_parse(id).ok().map(|id| xxh3_64(id.as_bytes()));
         let orders: Vec<_> = as_accepted.into_iter().chain(as_sent).collect();
         let firsts = self.first_entries(queue, &orders).await?;
-        match firsts.into_iter().flatten().find(&is_wanted) {
-            None => BlockedScan::for_query(self, queue, None).find(is_wanted).await,
-            found => Ok(found),
-        }
+        Ok(firsts.into_iter().flatten().find(is_wanted))
     }
 
     async fn describe(&self, queue: &QueueName, stored: Option<StoredEntry>) -> Result<StoredMessage> {

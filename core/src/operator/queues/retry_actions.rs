@@ -114,16 +114,14 @@ impl Operator {
             Some(inspected) if inspected.stored.is_for_destination() => {
                 self.audit_and_cancel(&queue, &inspected, RetryAction::DeadLetter.name(), actor).await
             }
-            Some(Inspected { entry, stored, .. }) if entry.can_dead_letter => {
-                self.change_retry(&queue, &stored, RetryAction::DeadLetter, actor).await
-            }
             Some(Inspected { kind: Kind::Placeholder, .. }) => Ok(EntryChange::Refused(PLACEHOLDER)),
             Some(Inspected { entry, .. }) if entry.state == EntryState::Running => {
                 Ok(EntryChange::Refused("it is running; try again if that attempt fails"))
             }
-            Some(_) => {
-                Ok(EntryChange::Refused("it is scheduled for later, and has not failed; cancel it instead"))
-            }
+            Some(Inspected { stored, record, .. }) => match stored.refusal_to_fail(record.as_ref()) {
+                Some(reason) => Ok(EntryChange::Refused(reason)),
+                None => self.change_retry(&queue, &stored, RetryAction::DeadLetter, actor).await,
+            },
         }
     }
 

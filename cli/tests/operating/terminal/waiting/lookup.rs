@@ -1,11 +1,17 @@
 //! Tests that the commands find a message by what a log line shows, and wherever it waits.
 
+use std::process::Command;
+
 use einmal::jobs::Job;
 use einmal::operator::{Actor, Filter, RedriveOptions};
 use einmal::outbox::Message;
+use einmal::store::State;
+use einmal::{DedupKey, MessageId, Scope};
+use einmal_services::proxy::{Direction, Proxy};
 
-use super::{HOUR, Kind, Site, payload, until};
-use crate::terminal::assert_contains;
+use super::{HOUR, Kind, Site, jobs, payload, until};
+use crate::harness::StoreKind;
+use crate::terminal::{assert_contains, run};
 
 /// Waits for a log line with all of `parts`, and returns its last field of this name, as `NAME=VALUE`.
 fn logged_field(site: &Site, parts: &[&str], name: &str) -> String {
@@ -124,4 +130,80 @@ fn get_names_a_queue_that_is_too_long_and_the_command_that_reads_it() {
     assert_contains(&printed, &["too long to search: warehouse", &format!("einmal {line}")]);
     assert!(!printed.contains("never delivered"), "{printed}");
     assert_contains(&site.expect_exit(0, &line), &["the queue warehouse"]);
+}
+
+/// Runs a command through a proxy, and returns the number of bytes that the store has sent to it.
+fn bytes_read(site: &Site, code: i32, line: &str) -> u64 {
+    let address = &site.deployment.address;
+    let server = address.split(['/', '@']).find(|part| part.starts_with("127.0.0.1:")).unwrap();
+    let proxy = site.runtime.block_on(Proxy::start(server)).unwrap();
+    let address = address.replace(server, &proxy.address().to_string());
+    run(code, Command::new(env!("CARGO_BIN_EXE_einmal")).args(["--store", &address]).args(line.split(' ')));
+    proxy.forwarded(Direction::ToClient)
+}
+
+fn check_bytes_read(store: StoreKind) {
+    const JOB_COUNT: u64 = 32;
+    const JOB_SIZE: u64 = 64 << 10;
+    let Some(site) = Site::start(store, &[Kind::Broker]) else { return };
+    site.send(Kind::Broker, "done", "a");
+    let key = DedupKey::new(Scope::new("mail").unwrap(), MessageId::new("done").unwrap());
+    let state = site.runtime.block_on(site.operator.key(&key)).unwrap().unwrap().state;
+    assert_eq!(state, State::Completed);
+    site.send_failing(Kind::Broker, "b-0", "b");
+    site.send(Kind::Broker, "b-1", "b");
+
+    let jobs = jobs(&site.store, Kind::Job);
+    let enqueue = |id: &str, payload: String| {
+        let _ = site.runtime.block_on(jobs.enqueue(Job::new(id, payload).after(HOUR))).unwrap();
+    };
+    enqueue("small", String::new());
+    // The last number is how often the command may read the job queue.
+    let cases = [
+        ("get mail done", 0, 0),
+        ("get consumer:mail done", 0, 0),
+        ("get mail b-0", 0, 0),
+        ("get mail b-1", 0, 0),
+        ("get mail unknown", 1, 1),
+        ("get jobs:reports small", 0, 1),
+        ("get small", 0, 1),
+        ("get --all-scopes small", 0, 1),
+        ("get done", 0, 1),
+    ];
+    let without_jobs = cases.map(|(line, code, _)| bytes_read(&site, code, line));
+    for number in 0..JOB_COUNT {
+        enqueue(&number.to_string(), "x".repeat(JOB_SIZE.try_into().unwrap()));
+    }
+    let mut excessive = Vec::new();
+    for ((line, code, searches), before) in cases.into_iter().zip(without_jobs) {
+        let after = bytes_read(&site, code, line);
+        eprintln!("{store:?}: `{line}` read {before} bytes without the large jobs, and {after} with them");
+        if after >= before + (searches * JOB_COUNT + 1) * JOB_SIZE {
+            excessive.push(line);
+        }
+    }
+    assert_eq!(excessive, [""; 0]);
+}
+
+#[test]
+fn get_reads_other_jobs_at_most_once_and_not_if_the_record_suffices_on_postgres() {
+    check_bytes_read(StoreKind::Postgres);
+}
+
+#[test]
+fn get_reads_other_jobs_at_most_once_and_not_if_the_record_suffices_on_redis() {
+    check_bytes_read(StoreKind::Redis);
+}
+
+#[test]
+fn get_finds_the_jobs_of_all_scopes_that_share_an_id_and_a_queue() {
+    let site = Site::on_sled(&[Kind::Job]);
+    for tenant in ["acme", "globex"] {
+        let jobs = jobs(&site.store, Kind::Job).in_scope(Scope::new(tenant).unwrap());
+        let _ = site.runtime.block_on(jobs.enqueue(Job::new("report", "").after(HOUR))).unwrap();
+    }
+    let found = site.json("get report");
+    for (index, tenant) in ["acme", "globex"].into_iter().enumerate() {
+        assert_eq!(found[index]["queue_entry"]["key"]["scope"], tenant, "{found}");
+    }
 }

@@ -2,10 +2,17 @@
 //!
 //! Each cell has its own ordering key with three messages. The first fails, and holds the other two.
 
-use einmal::operator::QueueEntry;
+use std::sync::Arc;
+use std::time::Duration;
+
+use einmal::jobs::{Job, Jobs};
+use einmal::operator::{EntryState, Filter, QueueEntry};
+use einmal::outbox::{Message, Producer};
+use einmal::worker::DurableRetries;
+use einmal::{Context, Scope};
 use serde_json::Value;
 
-use super::{HOUR, Kind, PRIVATE, Site, payload, until};
+use super::{HOUR, Kind, PRIVATE, Site, jobs, payload, until};
 use crate::harness::StoreKind;
 use crate::terminal::{assert_contains, printed};
 
@@ -300,4 +307,88 @@ fn every_verb_works_on_every_kind_of_waiting_message_on_postgres() {
 #[test]
 fn every_verb_works_on_every_kind_of_waiting_message_on_redis() {
     check_table(StoreKind::Redis);
+}
+
+fn start_worker(site: &Site, jobs: &Jobs) {
+    let _entered = site.runtime.enter();
+    let receiver = site.receiver.clone();
+    let builder = jobs.worker().durable_retries(DurableRetries::default());
+    let worker = builder.handle(move |context: Context| receiver.clone().handle(context)).unwrap();
+    site.runtime.spawn(async move { worker.run(Default::default()).await });
+}
+
+#[test]
+fn delayed_job_from_the_outbox_is_not_failed_and_can_be_cancelled() {
+    let site = Site::on_sled(&[Kind::JobFromOutbox]);
+    site.send_job("later", Job::new("later", payload("later", "")).after(HOUR));
+    for verb in ["fail", "queue dead-letter"] {
+        let printed = site.expect_exit(1, &format!("{verb} jobs:invoices later --yes"));
+        assert_contains(&printed, &["Nothing was changed", "scheduled for later", "cancel it instead"]);
+    }
+    site.expect_exit(0, "queue cancel jobs:invoices later --yes");
+    assert_contains(&site.expect_exit(0, "get jobs:invoices later"), &["cancelled", "remembered until"]);
+}
+
+#[test]
+fn cancel_leaves_a_job_from_the_outbox_whose_dead_letter_is_pending() {
+    let kind = Kind::JobFromOutbox;
+    // The job is due, but stays among the delayed entries until a worker reads its queue.
+    let site = Site::on_sled(&[Kind::Job]);
+    site.send_job("due", Job::new("due", payload("due", "")).after(Duration::from_millis(1)));
+    until("the job to be due", || site.entry(kind, "due").unwrap().state == EntryState::Waiting);
+    site.expect_exit(0, "fail jobs:invoices due --yes");
+    assert_contains(&site.expect_exit(1, "queue cancel jobs:invoices due --yes"), &["already ended"]);
+
+    start_worker(&site, &jobs(&site.store, kind));
+    until("the dead letter", || site.dead_letters(kind) == ["due"]);
+    assert_eq!(site.receiver.attempts("due"), 0);
+}
+
+/// Starts a worker for `jobs`, and sends it three plain messages of one key. Returns their IDs once the first has failed.
+fn block_plain_messages(site: &Site, jobs: &Jobs) -> [String; 3] {
+    start_worker(site, jobs);
+    site.runtime.block_on(async {
+        let producer = Producer::new(Arc::clone(&site.store), [jobs.name()]).unwrap();
+        for name in ["a-0", "a-1", "a-2"] {
+            let message = Message::to(jobs.name().to_owned()).in_order_of("a").payload(payload(name, "a"));
+            let _ = producer.send(name, message).await.unwrap();
+        }
+    });
+    let entries =
+        || site.runtime.block_on(site.operator.entries(jobs.name(), None, None, 9)).unwrap().entries;
+    until("the failure", || entries().iter().any(|entry| site.is_due_later(entry)));
+    <[QueueEntry; 3]>::try_from(entries()).unwrap().map(|entry| entry.id)
+}
+
+#[test]
+fn plain_message_whose_scope_is_unknown_is_not_dead_lettered_but_can_be_cancelled() {
+    let kind = Kind::JobFromOutbox;
+    let site = Site::on_sled(&[Kind::Job]);
+    let jobs = jobs(&site.store, kind).in_scope(Scope::new("tenant").unwrap());
+    let [first, held, _] = block_plain_messages(&site, &jobs);
+    for id in [&held, &first] {
+        for verb in ["queue dead-letter", "fail"] {
+            let printed = site.expect_exit(1, &format!("{verb} jobs:invoices {id} --yes"));
+            assert_contains(&printed, &["Nothing was changed", "scope", "cancel it"]);
+        }
+        assert!(!site.entry(kind, id).unwrap().can_dead_letter);
+    }
+
+    site.expect_exit(0, &format!("queue cancel jobs:invoices {held} --yes"));
+    site.receiver.fix("a-0");
+    site.expect_exit(0, &format!("queue run-now jobs:invoices {first} --yes"));
+    until("the last message", || site.receiver.attempts("a-2") == 1);
+    assert_eq!(site.receiver.effects(""), ["a-0", "a-2"]);
+    let dead_letters = site.runtime.block_on(site.operator.dead_letters(&Filter::default(), 9)).unwrap();
+    assert_eq!(Vec::from_iter(dead_letters.iter().map(|dead_letter| &dead_letter.id)), [&held]);
+}
+
+#[test]
+fn plain_message_that_has_failed_in_the_scope_of_its_queue_is_dead_lettered() {
+    let kind = Kind::JobFromOutbox;
+    let site = Site::on_sled(&[Kind::Job]);
+    let [first, ..] = block_plain_messages(&site, &jobs(&site.store, kind));
+    site.expect_exit(0, &format!("queue dead-letter jobs:invoices {first} --yes"));
+    until("the other messages", || site.receiver.effects("") == ["a-1", "a-2"]);
+    assert_eq!(site.dead_letters(kind), [first]);
 }
