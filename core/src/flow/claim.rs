@@ -43,6 +43,8 @@ pub(crate) enum NoLease {
     Wait(Later, Duration),
     /// The claim was not tried: an earlier message in the order is blocked, or the key is held in this process.
     Behind,
+    /// The format or the tombstone policy skips the message. Like a duplicate, it is only settled.
+    Skipped,
     /// The message has no key, or the mode does not call the store.
     StoreNotCalled,
     Error(StoreError),
@@ -72,6 +74,10 @@ impl<'a> Subject<'a> {
         if let Self::Message(message) = self { Some(message) } else { None }
     }
 
+    fn is_skipped(self, flow: &Flow) -> bool {
+        self.message().is_some_and(|message| message.is_skipped(flow))
+    }
+
     fn queued(self) -> Option<&'a Arc<QueuedEntry>> {
         self.message()?.queued()
     }
@@ -88,8 +94,8 @@ pub(crate) struct Starting {
     pub(crate) permit: IsolationPermit,
 }
 
-/// Claims `subjects` and returns one result for each. In strict order, it stops after the first subject without an
-/// ID.
+/// Claims `subjects` and returns one result for each. In strict order, it stops after the first subject that has no
+/// ID and is not skipped.
 pub(crate) async fn many(
     flow: &Flow,
     mode: Mode,
@@ -141,7 +147,7 @@ async fn request_claims(
     order: Order,
     starting: Option<Starting>,
 ) -> Vec<Claimed> {
-    let subjects = if order == Order::Strict { up_to_first_without_id(subjects) } else { subjects };
+    let subjects = if order == Order::Strict { up_to_first_unusable(flow, subjects) } else { subjects };
     let fail_all = |error: StoreError| subjects.iter().map(|_| Err(NoLease::Error(error.clone()))).collect();
     if let Err(error) = check_capacity(flow, mode, subjects).await {
         return fail_all(error);
@@ -175,6 +181,7 @@ async fn request_claims(
         let response = if subject.dedup_key().is_some() { responses.next() } else { None };
         let claim = match response {
             Some(response) => granted(flow, response),
+            None if subject.is_skipped(flow) => Err(NoLease::Skipped),
             None => Err(NoLease::StoreNotCalled),
         };
         let kind = kinds.next().unwrap_or_default();
@@ -203,10 +210,12 @@ async fn request_claims(
     claims
 }
 
-/// Returns the subjects up to and including the first that has no ID.
-fn up_to_first_without_id<'a, 'b>(subjects: &'a [Subject<'b>]) -> &'a [Subject<'b>] {
-    let first_without_id = subjects.iter().position(|subject| subject.dedup_key().is_none());
-    first_without_id.and_then(|last| subjects.get(..=last)).unwrap_or(subjects)
+/// Returns the subjects up to and including the first that has no ID and is not skipped. That message may have to wait,
+/// and the store can't stop the claims behind it.
+fn up_to_first_unusable<'a, 'b>(flow: &Flow, subjects: &'a [Subject<'b>]) -> &'a [Subject<'b>] {
+    let is_unusable = |subject: &Subject<'_>| subject.dedup_key().is_none() && !subject.is_skipped(flow);
+    let first_unusable = subjects.iter().position(is_unusable);
+    first_unusable.and_then(|last| subjects.get(..=last)).unwrap_or(subjects)
 }
 
 /// Returns a request for each subject that has an ID. Those of the first `started_count` subjects are marked as started.

@@ -113,6 +113,11 @@ impl Message {
         self.identified.as_ref()?.as_ref().err()
     }
 
+    /// Returns whether the format or the tombstone policy is known to skip the message.
+    pub(crate) fn is_skipped(&self, flow: &Flow) -> bool {
+        self.no_id().is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id))
+    }
+
     pub(crate) const fn queued(&self) -> Option<&Arc<QueuedEntry>> {
         self.queued.as_ref()
     }

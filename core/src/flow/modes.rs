@@ -48,10 +48,10 @@ pub(super) fn store_timeout(flow: &Flow, mode: Mode) -> Option<Duration> {
 /// Applies `mode` to the result of a claim. Outside `Enforce`, a message that was refused gets a lease without a
 /// claim.
 pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, claimed: Claimed) -> Claimed {
-    let no_id = subject.message().and_then(Message::no_id);
-    if mode.is_enforced() || no_id.is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id)) {
+    if mode.is_enforced() {
         return claimed;
     }
+    let no_id = subject.message().and_then(Message::no_id);
     let position = subject.position();
     let delivery = subject.message().map(|message| &message.delivery);
     // The handler could not read it either, so it is dead-lettered in every mode.
@@ -60,6 +60,7 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
     }
     let at = position.as_ref().map(tracing::field::display);
     let observation = match (&claimed, no_id) {
+        (Err(NoLease::Skipped), _) => return claimed,
         (_, Some(problem)) => {
             tracing::debug!(position = at, %problem, "the message has no usable ID, but runs in this mode");
             Observation::Rejected

@@ -319,6 +319,7 @@ async fn start_work(
             Err(NoLease::Wait(_, retry_after)) => NotStarted::InProgress(retry_after),
             Err(
                 NoLease::Behind
+                | NoLease::Skipped
                 | NoLease::StoreNotCalled
                 | NoLease::Duplicate(_)
                 | NoLease::SettledByBatch(_),

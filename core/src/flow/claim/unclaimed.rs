@@ -69,7 +69,7 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
             return Disposition::Settle(Settled::FailedBefore(failed));
         }
         NoLease::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
-        NoLease::Behind | NoLease::StoreNotCalled => return retry_now,
+        NoLease::Behind | NoLease::Skipped | NoLease::StoreNotCalled => return retry_now,
         NoLease::Conflict => {
             let hint = hint(&message.delivery);
             let advice = conflict_suffix(flow);

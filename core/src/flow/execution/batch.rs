@@ -383,7 +383,7 @@ fn form_batch<'m, 'a>(
                     break;
                 }
             }
-            Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_)) => {}
+            Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_) | NoLease::Skipped) => {}
             _ if order == Order::Strict || batch.is_empty() => break,
             _ => {}
         }

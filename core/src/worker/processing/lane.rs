@@ -7,7 +7,7 @@
 //!
 //! With durable retries, a message that must wait [moves into the store](crate::worker::stored::handover), and the lane continues.
 //!
-//! A batch does not stop at a duplicate, because that would cost a round trip for each one.
+//! A batch does not stop at a duplicate or a skipped message, because that would cost a round trip for each one.
 //!
 //! [`process`] repeats a [`turn`], whose last stage is in [`run`], and waits whenever the head must.
 //!

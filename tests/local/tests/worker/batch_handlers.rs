@@ -3,6 +3,8 @@
 
 #![allow(clippy::panic, reason = "the tests include a handler that panics")]
 
+mod skipped;
+
 use async_trait::async_trait;
 use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Token, Transition};
 use einmal::worker::{Lanes, Worker};

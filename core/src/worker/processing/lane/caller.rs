@@ -41,10 +41,13 @@ impl Caller for LaneCaller<'_, '_> {
     }
 
     fn next_lease(&mut self) -> Option<&mut Lease> {
-        let is_duplicate = |claimed: &Claimed| {
-            matches!(claimed, Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_)))
+        let needs_no_run = |claimed: &Claimed| {
+            matches!(
+                claimed,
+                Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_) | NoLease::Skipped)
+            )
         };
-        let next = self.later_claims.iter_mut().find(|claimed| !is_duplicate(claimed))?;
+        let next = self.later_claims.iter_mut().find(|claimed| !needs_no_run(claimed))?;
         next.as_mut().ok()
     }
 

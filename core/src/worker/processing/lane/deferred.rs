@@ -25,8 +25,9 @@ const MAX_REJOINS: u8 = 8;
 pub(super) type Waiting = (InFlight, Option<Disposition>);
 
 impl Lane<'_> {
-    /// Returns how many messages from the head on can begin their waits together, and moves the duplicates among them
-    /// behind them. A duplicate would end the turn, and each key behind it would then run again without its wait.
+    /// Returns how many messages from the head on can begin their waits together, and moves the duplicates and skipped
+    /// messages among them behind them. One of those would end the turn, and each key behind it would then run again
+    /// without its wait.
     pub(super) fn gather_deferred(&mut self) -> usize {
         // After `unavailable`, keys that wait in place are tried separately, because only some may be failing.
         let is_snoozed =
@@ -48,7 +49,7 @@ impl Lane<'_> {
                     self.deliveries.swap(count, index);
                     count += 1;
                 }
-                Some(Err(NoLease::Duplicate(_) | NoLease::Completed(_))) => {}
+                Some(Err(NoLease::Duplicate(_) | NoLease::Completed(_) | NoLease::Skipped)) => {}
                 Some(Err(NoLease::Failed(_))) if !self.shared.flow.dead_letter_holds_key() => {}
                 _ => break,
             }

@@ -57,7 +57,11 @@ impl Unordered {
         for (mut item, claimed) in std::mem::take(remaining) {
             let needs_no_handler = matches!(
                 claimed,
-                Err(NoLease::Behind | NoLease::Wait(..) | NoLease::Completed(_) | NoLease::SettledByBatch(_))
+                Err(NoLease::Behind
+                    | NoLease::Wait(..)
+                    | NoLease::Completed(_)
+                    | NoLease::SettledByBatch(_)
+                    | NoLease::Skipped)
             );
             if needs_no_handler {
                 let handled = self.handle(&mut item, claimed, None).await;

@@ -114,6 +114,10 @@ fn collect(
         if item.is_offloaded() || !item.message.try_identify(&shared.flow) {
             break;
         }
+        // It never runs, so the later messages of its key may overtake it.
+        if item.message.is_skipped(&shared.flow) {
+            continue;
+        }
         let order = handovers.order(&item.message.delivery);
         if staying.contains(&order) || !item.is_follower() {
             staying.insert(order);

@@ -1,7 +1,7 @@
 //! Deferred commits are never acknowledged early, and never overtaken.
 
-use einmal::InboxMode;
 use einmal::worker::Lanes;
+use einmal::{Delivery, InboxMode, Position, Tombstones};
 
 use super::fixture::{Server, Style, variants};
 use crate::common::*;
@@ -21,6 +21,18 @@ async fn deferred_commits_and_their_duplicates_are_settled_only_after_one_confir
     process.finish().await;
     assert_eq!(probe.calls.lines().join(", "), "look_up a b c, insert a, defer a, defer b, defer c, write c");
     assert_eq!(server.rows(), "a b c");
+}
+
+#[tokio::test]
+async fn deferred_commits_share_one_confirmation_across_a_skipped_tombstone() {
+    let server = server();
+    let settings = server.settings().tombstones(Tombstones::PassOver);
+    let (mut process, probe) = server.start_with(Style::Single, Lanes::Partition, settings);
+    for record in [delivery(0, "a"), Delivery::new(Position::in_log("topic", 0, 1), None), delivery(2, "b")] {
+        process.running.source.push(record);
+    }
+    process.finish().await;
+    assert_eq!(probe.calls.lines().join(", "), "look_up a b, insert a, defer a, defer b, write b");
 }
 
 #[tokio::test]
