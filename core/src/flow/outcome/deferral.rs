@@ -125,7 +125,9 @@ pub(in crate::flow) fn snooze(
         delay
     };
     // If the record expired during the delay, the message's age would start again.
-    AttemptError::Postponed(delay.min(left).min(claim.rules.retention / 2).max(MIN_SNOOZE))
+    let delay = delay.min(left).min(claim.rules.retention / 2).max(MIN_SNOOZE);
+    plan::record_snooze(flow, lease, delay);
+    AttemptError::Postponed(delay)
 }
 
 fn too_old(flow: &Flow, claim: &Claim, detail: &str, error: Option<ErrorChain>) -> AttemptError {

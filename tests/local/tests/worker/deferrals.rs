@@ -1,5 +1,7 @@
 //! Tests that `Failure::unavailable` and `Failure::snooze` count no attempt, and end at the policy's maximum age.
 
+mod runs_of_failures;
+
 use einmal::jobs::{Job, Jobs};
 use einmal::worker::Lanes;
 use einmal::{Context, Failure, Mode, Policy, Reply, TxHandler};

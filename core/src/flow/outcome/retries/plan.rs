@@ -59,12 +59,37 @@ pub(in crate::flow) fn request_rules(flow: &Flow, entry: Option<&QueuedEntry>) -
 pub(in crate::flow) fn set_failure_rules(flow: &Flow, entry: Option<&QueuedEntry>, claim: &mut Claim) {
     let Some(retries) = retries_of(flow, entry) else { return };
     claim.rules.max_delay = flow.policy.rules().max_delay;
-    let has_period =
-        !flow.policy.is_set(Field::MaxAttempts) || retries.period != DurableRetries::default().period;
     // An outage may have used up the period and the tries, and the first error after it must not be the last.
     let has_failed_enough = claim.counters.failures >= MIN_TRIES - 1 || !outlasts_outages(flow, entry);
-    if has_period && has_failed_enough && is_last_try(flow, retries, entry, claim) {
+    if has_period(flow, retries) && has_failed_enough && is_last_try(flow, retries, entry, claim) {
         claim.rules.max_failures = claim.counters.failures.saturating_add(1);
+    }
+}
+
+/// A `max_attempts` that the user has set turns the default period off.
+fn has_period(flow: &Flow, retries: DurableRetries) -> bool {
+    !flow.policy.is_set(Field::MaxAttempts) || retries.period != DurableRetries::default().period
+}
+
+/// Returns whether `entry` counts only its failures since the last snooze, once it has waited for another `delay`.
+///
+/// A `max_age` says that the message may outlive the period. Within the period, the count must keep growing, because it
+/// drives the backoff.
+fn counts_since_snooze(flow: &Flow, entry: &QueuedEntry, delay: Duration) -> bool {
+    let Some(retries) = retries_of(flow, Some(entry)) else { return false };
+    flow.policy.is_set(Field::MaxAge)
+        && has_period(flow, retries)
+        // The history of such an entry does not count its failures.
+        && !entry.has_other_source
+        && entry.age().saturating_add(delay) >= retries.period
+}
+
+/// Lets a handler's snooze of `delay` end a run of failures. The record's count stays, for `max_attempts`.
+pub(in crate::flow) fn record_snooze(flow: &Flow, lease: &Lease, delay: Duration) {
+    if let Some(entry) = lease.held.queued.as_deref()
+        && counts_since_snooze(flow, entry, delay)
+    {
+        entry.history().failures = 0;
     }
 }
 
@@ -91,11 +116,17 @@ fn is_last_try(flow: &Flow, retries: DurableRetries, entry: Option<&QueuedEntry>
         (None, Some(timeline)) => timeline.age_of(claim.first_at),
         (None, None) => flow.clock.wall().since(claim.first_at),
     };
-    failed_tries(entry, claim) >= MIN_TRIES - 1 && age() >= retries.period
+    failed_tries(flow, entry, claim) >= MIN_TRIES - 1 && age() >= retries.period
 }
 
-fn failed_tries(entry: Option<&QueuedEntry>, claim: &Claim) -> u32 {
-    claim.counters.failures.max(entry.map_or(0, |entry| entry.history().failures))
+fn failed_tries(flow: &Flow, entry: Option<&QueuedEntry>, claim: &Claim) -> u32 {
+    let Some(entry) = entry else { return claim.counters.failures };
+    let in_history = entry.history().failures;
+    if counts_since_snooze(flow, entry, Duration::ZERO) {
+        in_history
+    } else {
+        in_history.max(claim.counters.failures)
+    }
 }
 
 /// The test harness replaces the default with a short backoff, which does not count as set.
@@ -131,7 +162,7 @@ pub(in crate::flow) fn next_try(
     let policy = &flow.policy;
     let retries = retries_of(flow, entry).filter(|_| !entry.is_some_and(|entry| entry.has_other_source))?;
     let earlier = entry.map(|entry| entry.history().clone()).unwrap_or_default();
-    let tries = failed_tries(entry, lease.claim()).saturating_add(1);
+    let tries = failed_tries(flow, entry, lease.claim()).saturating_add(1);
     let postponed = earlier.postponed.saturating_add(1);
     let backoff = |limit| backoff(flow, tries, deferral::age(&*flow.clock, lease), limit);
     let (delay, postponed, error) = match attempt_error {
