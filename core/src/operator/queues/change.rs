@@ -29,6 +29,9 @@ const HELD: EntryChange = EntryChange::Refused(
 const UNSUPPORTED: EntryChange =
     EntryChange::Refused("the store can't change delayed entries; upgrade it and run its migrations");
 const ENDED: EntryChange = EntryChange::Refused("a job with this ID has already ended");
+const DEAD_LETTER_PENDING: EntryChange = EntryChange::Refused(
+    "a job with this ID has failed, and its dead letter is pending; try again once a worker has published that",
+);
 const INTERRUPTED: EntryChange = EntryChange::Refused(
     "an earlier run was interrupted and may have had an effect; a worker must finish the job",
 );
@@ -182,7 +185,7 @@ impl Operator {
     ) -> Result<EntryChange> {
         // Only a worker that takes the entry publishes the pending dead letter, and lets the key expire.
         if record.is_some_and(|record| matches!(record.phase, Phase::Owed(_))) {
-            return Ok(ENDED);
+            return Ok(DEAD_LETTER_PENDING);
         }
         let change = self.cancel_key(key, record).await?;
         if ![EntryChange::Applied, ENDED].contains(&change) {

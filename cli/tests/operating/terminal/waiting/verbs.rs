@@ -337,7 +337,10 @@ fn cancel_leaves_a_job_from_the_outbox_whose_dead_letter_is_pending() {
     site.send_job("due", Job::new("due", payload("due", "")).after(Duration::from_millis(1)));
     until("the job to be due", || site.entry(kind, "due").unwrap().state == EntryState::Waiting);
     site.expect_exit(0, "fail jobs:invoices due --yes");
-    assert_contains(&site.expect_exit(1, "queue cancel jobs:invoices due --yes"), &["already ended"]);
+    assert_contains(
+        &site.expect_exit(1, "queue cancel jobs:invoices due --yes"),
+        &["dead letter is pending"],
+    );
 
     start_worker(&site, &jobs(&site.store, kind));
     until("the dead letter", || site.dead_letters(kind) == ["due"]);
