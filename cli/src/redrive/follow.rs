@@ -87,7 +87,10 @@ async fn until_ended(
                     }
                     Some(waiting) if now.saturating_sub(last_running) > PICKUP_TIME => {
                         note.print(match running.iter().find(|(queue, _)| *queue == waiting.queue) {
-                            Some((_, earlier)) => format!("Waiting for redrive {earlier} to end."),
+                            Some((_, earlier)) => format!(
+                                "Waiting for redrive {earlier} to end. If only its snoozing messages are left, end it with \
+                                 `einmal redrive stop {earlier}`; they continue to run."
+                            ),
                             None => format!(
                                 "Waiting for a worker with the scope \"{}\" that uses this store in Enforce mode.",
                                 sanitize(text::queue_scope(&waiting.queue))

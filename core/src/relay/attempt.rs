@@ -130,9 +130,9 @@ pub(super) fn decide_verdict(
     let destination = target.queue.as_str();
     let id = entry.taken.id;
     let message = history.last_error.as_deref();
-    if target.counters.may_warn(now) {
-        let address = address_for_log(target, &entry.taken);
-        tracing::warn!(destination, address, %id, why = message, failures = history.failures, ?delay, "delivery failed; the message will be retried and blocks its ordering key until then");
+    let address = address_for_log(target, &entry.taken);
+    if target.counters.may_warn(address.as_deref(), now) {
+        tracing::warn!(destination, address, %id, why = message, failures = history.failures, ?delay, "delivery failed; the message will be retried and blocks its ordering key until then, if it has one");
     }
     Verdict::Wait { delay, history }
 }

@@ -1,5 +1,6 @@
 //! Per-destination counters of a relay. They feed its [`Summary`], its metrics and its health.
 
+use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -8,6 +9,11 @@ use crate::health::{HealthCell, QueueIssueKind};
 use crate::metric::Metric;
 use crate::names;
 use crate::store::queue::{Counts, QueueName};
+
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+const ADDRESS_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// With this many addresses in their interval, the log has one line a second on average.
+const MAX_WARNED_ADDRESSES: usize = 60;
 
 /// The delivery counts and queue statistics of one destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +34,7 @@ pub struct Summary {
 pub(super) struct Counters {
     queue: QueueName,
     summary: Mutex<Summary>,
-    warned_at: Mutex<Option<Duration>>,
+    quiet_until: Mutex<HashMap<Option<String>, Duration>>,
     sent: Metric,
     latency: Metric,
 }
@@ -43,7 +49,7 @@ impl Counters {
                 buried: 0,
                 queue: Counts::empty(queue.clone()),
             }),
-            warned_at: Mutex::default(),
+            quiet_until: Mutex::default(),
             sent: metric(names::RELAY_SENT),
             latency: metric(names::RELAY_SECONDS),
             queue: queue.clone(),
@@ -77,12 +83,18 @@ impl Counters {
             .increment(1);
     }
 
-    /// Returns whether a failed delivery may be logged now. This limits warnings to one per second, because one cause
-    /// often affects many messages. Each message's error is still stored in its history.
-    pub(super) fn may_warn(&self, now: Duration) -> bool {
-        let mut at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
-        at.take_if(|at| now >= *at + Duration::from_secs(1));
-        at.is_none() && at.replace(now).is_none()
+    /// Returns whether a failed delivery may be logged now. Warnings are limited, because one cause often affects many
+    /// messages. Each customer's `address` has its own limit, so that a busy one hides no other.
+    pub(super) fn may_warn(&self, address: Option<&str>, now: Duration) -> bool {
+        let mut quiet_until = self.quiet_until.lock().unwrap_or_else(PoisonError::into_inner);
+        quiet_until.retain(|_, until| now < *until);
+        let interval = if address.is_some() { ADDRESS_WARNING_INTERVAL } else { WARNING_INTERVAL };
+        let address = address.map(str::to_owned);
+        let is_due = quiet_until.len() < MAX_WARNED_ADDRESSES && !quiet_until.contains_key(&address);
+        if is_due {
+            quiet_until.insert(address, now + interval);
+        }
+        is_due
     }
 
     pub(super) fn clear_stalled_issue(&self, health: &HealthCell) {

@@ -320,3 +320,27 @@ async fn address_is_not_sent_as_a_header_after_a_redrive() {
         () = redrive => assert!(!mock.received.borrow()[0].headers().contains_key("einmal-address")),
     }
 }
+
+#[tokio::test]
+async fn busy_customer_hides_no_other_in_the_log_and_many_customers_are_limited() {
+    // Without the global subscriber, `tracing` would disable an event that another test reaches first.
+    Logs::warnings();
+    for (quiet, expected_lines) in [(4, 5), (100, 60)] {
+        let logs = Logs::default();
+        let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+        let mock = Mock::new().await;
+        let names = Vec::from_iter((0..=quiet).map(|number| format!("shop-{number}")));
+        let registry = EndpointRegistry::new([]);
+        registry.urls.lock().unwrap().extend(names.iter().map(|name| (name.clone(), mock.url())));
+        let busy = std::iter::repeat_n(&names[0], 10);
+        let messages = busy.chain(&names).map(|name| message_with("401").address(name)).collect();
+        run_relay(customers(&registry).build().unwrap(), messages, async |relay| {
+            while relay.summary()[0].failed < 11 + quiet {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        })
+        .await;
+        assert_eq!(logs.count(&["will be retried", "address="]), expected_lines, "{}", logs.text());
+        assert!(logs.count(&[r#"address="shop-0""#]) <= 1, "{}", logs.text());
+    }
+}
