@@ -15,6 +15,7 @@ use lapin::types::{FieldTable, ShortString};
 use crate::client::bindings::{Binding, Bindings, Exchange};
 use crate::client::custom_queue::CustomQueue;
 use crate::client::queues::{Delays, Queues};
+use crate::client::tls::Certificates;
 use crate::config::address::Address;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -53,7 +54,7 @@ pub struct AmqpConfig {
     pub(crate) replies: bool,
     /// Whether the worker identifies messages by their delivery, so that a requeued copy must carry that ID.
     pub(crate) keeps_delivery_ids: bool,
-    pub(crate) tls: Tls,
+    pub(crate) tls: Certificates,
 }
 
 /// The login settings that are given separately from the address.
@@ -450,8 +451,7 @@ impl AmqpConfigBuilder {
         )?;
         login.password.iter().try_for_each(Password::check)?;
         let address = Address::read(&address, login.user.as_deref(), login.vhost.as_deref())?;
-        let tls = address.read_parameters(tls)?;
-        crate::client::tls::check(&tls, address.is_encrypted())?;
+        let tls = Certificates::new(&address.read_parameters(tls)?, address.is_encrypted())?;
         let delays = delays.or_else(|| queues.is_some().then(Delays::default));
         delays.iter().try_for_each(|delays| delays.check(queues.as_ref()))?;
         Ok(AmqpConfig {

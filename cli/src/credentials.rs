@@ -12,6 +12,7 @@ use std::env::VarError;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use einmal::__private::{Pem, trust_also_pem, trust_only_pem, with_identity_pem};
 use einmal::{Password, Tls};
 
 /// The files that the flags of one connection name.
@@ -30,7 +31,10 @@ pub(crate) struct Credentials<'a> {
 
 impl Credentials<'_> {
     pub(crate) fn password(&self) -> Result<Option<Password>> {
-        let text = self.secret("password", self.password, "PASSWORD")?;
+        let text = match self.password {
+            Some(_) => self.read("password", self.password)?,
+            None => from_environment(&format!("{}_PASSWORD", self.variables))?,
+        };
         // A file is read again at each login, so that `serve` follows a rotation. A pipe can be read only once.
         let file = self.password.filter(|path| path.is_file());
         Ok(file.map(Password::file).or(text.map(Password::from)))
@@ -38,14 +42,19 @@ impl Credentials<'_> {
 
     pub(crate) fn tls(&self) -> Result<Tls> {
         let Self { flags, variables, .. } = self;
-        let tls = match (self.read("ca", self.ca)?, self.read("extra-ca", self.extra_ca)?) {
+        let tls = match (self.pem("ca", self.ca)?, self.pem("extra-ca", self.extra_ca)?) {
             (Some(_), Some(_)) => bail!("pass either {flags}ca-file or {flags}extra-ca-file, not both"),
-            (Some(roots), None) => Tls::default().trust_only(roots),
-            (None, Some(roots)) => Tls::default().trust_also(roots),
+            (Some(roots), None) => trust_only_pem(Tls::default(), roots),
+            (None, Some(roots)) => trust_also_pem(Tls::default(), roots),
             (None, None) => Tls::default(),
         };
-        match (self.read("cert", self.cert)?, self.secret("key", self.key, "TLS_KEY")?) {
-            (Some(certificate), Some(key)) => Ok(tls.identity(certificate, key)),
+        let certificate = self.pem("cert", self.cert)?;
+        let key = match self.key {
+            Some(_) => self.pem("key", self.key)?,
+            None => from_environment(&format!("{variables}_TLS_KEY"))?.as_deref().map(Pem::from_text),
+        };
+        match (certificate, key) {
+            (Some(certificate), Some(key)) => Ok(with_identity_pem(tls, certificate, key)),
             (None, None) => Ok(tls),
             _ => bail!(
                 "a client certificate needs {flags}cert-file, and {flags}key-file or {variables}_TLS_KEY"
@@ -82,11 +91,10 @@ impl Credentials<'_> {
         error.context(format!("{failure} (see {})", relevant.join("; ")))
     }
 
-    fn secret(&self, flag: &str, path: Option<&Path>, variable: &str) -> Result<Option<String>> {
-        match path {
-            Some(_) => self.read(flag, path),
-            None => from_environment(&format!("{}_{variable}", self.variables)),
-        }
+    /// Reads a certificate or a key. The file is read again for each connection, so that `serve` follows a renewal.
+    fn pem(&self, flag: &str, path: Option<&Path>) -> Result<Option<Pem>> {
+        let setting = format!("{}{flag}-file", self.flags);
+        Ok(path.zip(self.read(flag, path)?).map(|(path, text)| Pem::from_file(&setting, path, &text)))
     }
 
     pub(crate) fn read(&self, flag: &str, path: Option<&Path>) -> Result<Option<String>> {

@@ -5,10 +5,13 @@ pub mod address;
 #[doc(hidden)]
 pub mod environment;
 mod password;
+pub(crate) mod pem;
+#[cfg(feature = "rustls")]
+pub(crate) mod renewal;
 #[cfg(feature = "rustls")]
 #[doc(hidden)]
 pub mod rustls_config;
-mod tls;
+pub(crate) mod tls;
 
 pub use password::{NoPassword, Password};
 pub use tls::{Roots, Tls};

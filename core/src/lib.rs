@@ -152,6 +152,10 @@ pub mod __private {
     pub use crate::check::advisory::advisory;
     pub use crate::clock::duration::parse_duration;
     pub use crate::clock::format_utc;
+    pub use crate::connect::pem::Pem;
+    #[cfg(feature = "rustls")]
+    pub use crate::connect::renewal::RenewingTls;
+    pub use crate::connect::tls::{trust_also_pem, trust_only_pem, with_identity_pem};
     pub use crate::flow::claim::stored_content::StoredJob;
     pub use crate::flow::reports::ended_tx::{ENDED_TX, NO_SESSION_STATE};
     pub use crate::handler::shared_tx::REFUSED_COMMIT;

@@ -34,7 +34,7 @@ pub struct MqttConnection {
     pub(crate) password: Option<Password>,
     tls: Option<Tls>,
     #[cfg(feature = "tls")]
-    connector: Option<tokio_rustls::TlsConnector>,
+    connector: Option<einmal::__private::RenewingTls<tokio_rustls::TlsConnector>>,
 }
 
 impl MqttConnection {
@@ -70,8 +70,7 @@ impl MqttConnection {
 
     /// Requires TLS with these certificates, whatever the address's scheme.
     ///
-    /// Certificates are read only at start. The device's date must be within the validity of the broker's
-    /// certificate.
+    /// The device's date must be within the validity of the broker's certificate.
     pub fn tls(self, tls: Tls) -> Self {
         Self { tls: Some(tls), ..self }
     }
@@ -98,8 +97,9 @@ impl MqttConnection {
         #[cfg(feature = "tls")]
         {
             use einmal::connect::rustls_config::{UnusableRoot, client_config};
-            let config = std::sync::Arc::new(client_config(tls, UnusableRoot::Skip)?);
-            Ok(Self { connector: Some(config.into()), ..self })
+            let build = |tls: &Tls| Ok(std::sync::Arc::new(client_config(tls, UnusableRoot::Skip)?).into());
+            let connector = einmal::__private::RenewingTls::new(tls.clone(), build(tls)?, build);
+            Ok(Self { connector: Some(connector), ..self })
         }
         #[cfg(not(feature = "tls"))]
         Err(InvalidSetting::new("tls", "needs the feature `mqtt-tls` of einmal-app, or `tls` of einmal-mqtt"))
@@ -113,7 +113,7 @@ impl MqttConnection {
         #[cfg(feature = "tls")]
         if let Some(connector) = &self.connector {
             let name = tokio_rustls::rustls::pki_types::ServerName::try_from(host.to_owned());
-            return Ok(Box::new(connector.connect(name.map_err(io::Error::other)?, socket).await?));
+            return Ok(Box::new(connector.current().connect(name.map_err(io::Error::other)?, socket).await?));
         }
         Ok(Box::new(socket))
     }

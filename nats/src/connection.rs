@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use async_nats::rustls::RootCertStore;
+use async_nats::rustls::{ClientConfig, RootCertStore};
 use async_nats::{ConnectOptions, ServerAddr};
+use einmal::__private::RenewingTls;
 use einmal::connect::rustls_config::{UnusableRoot, client_config, client_config_with_roots, root_store};
 use einmal::connect::{address, unquoted};
 use einmal::{InvalidSetting, Password, Tls};
@@ -23,6 +24,8 @@ pub struct NatsConnection {
     servers: Result<Vec<ServerAddr>, InvalidSetting>,
     login: Option<(Login, Password)>,
     tls: Option<Tls>,
+    /// Set by [`checked`](Self::checked) if TLS is required.
+    client_config: Option<RenewingTls<ClientConfig>>,
     pub(crate) domain: Option<String>,
     inbox_prefix: Option<String>,
     options: Option<Box<ConnectOptions>>,
@@ -42,7 +45,15 @@ impl NatsConnection {
         let mut login = None;
         let servers =
             unquoted(address.as_ref()).split(',').map(|url| parse(url.trim(), &mut login)).collect();
-        Self { servers, login, tls: None, domain: None, inbox_prefix: None, options: None }
+        Self {
+            servers,
+            login,
+            tls: None,
+            client_config: None,
+            domain: None,
+            inbox_prefix: None,
+            options: None,
+        }
     }
 
     /// Logs in with a user and a password. Each kind of login replaces any other.
@@ -116,7 +127,9 @@ impl NatsConnection {
         let tls = self.tls.clone().unwrap_or_default();
         if self.tls.is_some() || self.servers().iter().any(ServerAddr::tls_required) {
             tls.check(None)?;
-            options = options.require_tls(true).tls_client_config(client_config(&tls, UnusableRoot::Skip)?);
+            let build = |tls: &Tls| client_config(tls, UnusableRoot::Skip);
+            self.client_config = Some(RenewingTls::new(tls.clone(), build(&tls)?, build));
+            options = options.require_tls(true);
         } else if !has_own_options {
             // The server can still demand TLS, and the client's own configuration panics if two providers are linked.
             // A user's options are left alone, because `tls_optional` would override their demand for TLS.
@@ -126,9 +139,12 @@ impl NatsConnection {
         Ok(self.options(options))
     }
 
-    /// Returns the client's options with the current secret.
+    /// Returns the client's options with the current certificates and secret.
     pub(crate) async fn current_options(&self) -> Result<ConnectOptions, async_nats::Error> {
-        let options = self.options.as_deref().cloned().unwrap_or_default();
+        let mut options = self.options.as_deref().cloned().unwrap_or_default();
+        if let Some(config) = &self.client_config {
+            options = options.tls_client_config(config.current());
+        }
         let Some((login, secret)) = &self.login else { return Ok(options) };
         let secret = secret.get().await?;
         Ok(match login {

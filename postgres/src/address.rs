@@ -6,7 +6,8 @@
 use std::error::Error;
 use std::net::IpAddr;
 
-use einmal::connect::address::{check_name, check_start, file, has_host, shown, unescaped};
+use einmal::__private::{Pem, trust_only_pem, with_identity_pem};
+use einmal::connect::address::{check_name, check_start, has_host, shown, unescaped};
 use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Tls};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
@@ -90,7 +91,7 @@ impl Address {
         if let Some(root) =
             extra.root.filter(|root| encrypted && root != "system" && tls.roots(false).own.is_none())
         {
-            tls = tls.trust_only(file("sslrootcert", &root)?);
+            tls = trust_only_pem(tls, Pem::from_parameter("sslrootcert", &root)?);
         }
         if let Some(certificate) =
             extra.certificate.filter(|_| encrypted && tls.certificate_and_key().is_none())
@@ -100,7 +101,8 @@ impl Address {
                     "has `sslcert` without `sslkey`; to set the server's root certificate, use `sslrootcert`",
                 )
             })?;
-            tls = tls.identity(file("sslcert", &certificate)?, file("sslkey", &key)?);
+            let certificate = Pem::from_parameter("sslcert", &certificate)?;
+            tls = with_identity_pem(tls, certificate, Pem::from_parameter("sslkey", &key)?);
         }
         let pooler = pooler || extra.pooler;
         if let Some(path) = extra.search_path {

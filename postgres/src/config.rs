@@ -11,6 +11,7 @@ use crate::address::{self, Address, PlainText};
 use crate::isolation::Isolation;
 use crate::pool_password::PoolPassword;
 use crate::record::with_literals;
+use crate::tls::VerifiedTls;
 
 /// The maximum length of a schema name or table prefix, in bytes. PostgreSQL truncates identifiers at 63 bytes.
 const MAX_NAME: usize = 32;
@@ -50,9 +51,8 @@ pub struct PostgresConfig {
     pub(crate) isolation: Isolation,
     pub(crate) pooler: bool,
     pub(crate) allow_read_only: bool,
-    pub(crate) tls: Tls,
-    /// Whether the server's certificate may be issued for a different host name.
-    pub(crate) skip_hostname_check: bool,
+    /// Set if the address requires TLS.
+    pub(crate) verified_tls: Option<VerifiedTls>,
     pub(crate) plain_text: Option<PlainText>,
     pub(crate) password: Option<Password>,
     /// Applies if `password` is not set.
@@ -333,7 +333,7 @@ impl PostgresConfigBuilder {
             server.user(user);
         }
         self.password.iter().try_for_each(Password::check)?;
-        crate::tls::check(&server, &tls)?;
+        let verified_tls = VerifiedTls::new(&server, tls, skip_hostname_check)?;
         check_name("schema", &self.names.schema)?;
         if !self.names.prefix.is_empty() {
             check_name("prefix", &self.names.prefix)?;
@@ -379,8 +379,7 @@ impl PostgresConfigBuilder {
             isolation: self.isolation,
             pooler,
             allow_read_only: self.allow_read_only,
-            tls,
-            skip_hostname_check,
+            verified_tls,
             plain_text,
             password: self.password,
             pool_password: self.pool_password.filter(|_| has_pools_user),

@@ -105,9 +105,14 @@ pub(crate) struct Session {
 }
 
 impl Manager {
-    pub(crate) fn new<T>(server: Config, tls: T, context: ConnectContext) -> Self
+    /// `tls` returns the connector for a new connection.
+    pub(crate) fn new<T>(
+        server: Config,
+        tls: impl Fn() -> T + Clone + Send + Sync + 'static,
+        context: ConnectContext,
+    ) -> Self
     where
-        T: MakeTlsConnect<Socket> + Clone + Send + Sync + 'static,
+        T: MakeTlsConnect<Socket> + Send + Sync + 'static,
         T::Stream: Send,
         T::TlsConnect: Send,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
@@ -126,10 +131,10 @@ impl Manager {
                 } else if let Some(password) = context.pool_password.as_ref().and_then(PoolPassword::get) {
                     server.password(password);
                 }
-                let connected = match server.connect(tls.clone()).await {
+                let connected = match server.connect(tls()).await {
                     // A server can offer TLS, and then fail the handshake or admit this role only without it.
                     Err(first) if server.get_ssl_mode() == SslMode::Prefer && is_tls_refused(&first) => {
-                        let plain = server.ssl_mode(SslMode::Disable).connect(tls.clone()).await;
+                        let plain = server.ssl_mode(SslMode::Disable).connect(tls()).await;
                         plain.map_err(|second| if is_tls_required(&second) { first } else { second })
                     }
                     connected => connected,
@@ -148,7 +153,7 @@ impl Manager {
                 let token = client.cancel_token();
                 let cancel = Box::new(move || {
                     let token = token.clone();
-                    let tls = tls.clone();
+                    let tls = tls();
                     async move { token.cancel_query(tls).await }.boxed()
                 });
                 let client = ClientWrapper::new(client, task);

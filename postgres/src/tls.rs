@@ -10,8 +10,6 @@ use einmal::{InvalidSetting, Tls};
 use tokio_postgres::config::SslMode;
 use tokio_postgres::{Config, NoTls};
 
-#[cfg(feature = "tls")]
-use self::client_config::connector;
 use crate::config::PostgresConfig;
 use crate::session::{ConnectContext, Manager};
 
@@ -27,13 +25,38 @@ pub(crate) const VERIFICATION: &str = "Einmal verifies the server's certificate 
 pub(crate) const OWN_ADDRESS: &str =
     "`Inbox::new(PostgresStore::migrate_and_connect(PostgresConfig::new(url)?).await?, pool)`";
 
-/// Validates the TLS settings before any connection is made.
-pub(crate) fn check(server: &Config, tls: &Tls) -> Result<(), InvalidSetting> {
-    if server.get_ssl_mode() != SslMode::Require {
-        return tls.check(Some("the address has no `sslmode=require`"));
+/// The connector for an address that requires TLS. Its clones share the last good certificates.
+#[derive(Clone)]
+pub(crate) struct VerifiedTls {
+    #[cfg(feature = "tls")]
+    connector: einmal::__private::RenewingTls<tokio_postgres_rustls::MakeRustlsConnect>,
+}
+
+impl VerifiedTls {
+    /// Validates the TLS settings before any connection is made. Returns `None` if `server` does not require TLS.
+    pub(crate) fn new(
+        server: &Config,
+        tls: Tls,
+        skip_hostname_check: bool,
+    ) -> Result<Option<Self>, InvalidSetting> {
+        if server.get_ssl_mode() != SslMode::Require {
+            return tls.check(Some("the address has no `sslmode=require`")).map(|()| None);
+        }
+        tls.check(None)?;
+        Self::load(tls, skip_hostname_check).map(Some)
     }
-    tls.check(None)?;
-    connector(tls, false).map(drop)
+
+    #[cfg(feature = "tls")]
+    fn load(tls: Tls, skip_hostname_check: bool) -> Result<Self, InvalidSetting> {
+        let build = move |tls: &Tls| client_config::connector(tls, skip_hostname_check);
+        let first = build(&tls)?;
+        Ok(Self { connector: einmal::__private::RenewingTls::new(tls, first, build) })
+    }
+
+    #[cfg(not(feature = "tls"))]
+    fn load(_: Tls, _: bool) -> Result<Self, InvalidSetting> {
+        Err(InvalidSetting::new("address", format!("asks for TLS, so {ENABLE_FEATURE}; {VERIFICATION}")))
+    }
 }
 
 pub(crate) fn manager(
@@ -41,15 +64,17 @@ pub(crate) fn manager(
     config: &PostgresConfig,
     context: ConnectContext,
 ) -> Result<Manager, InvalidSetting> {
-    Ok(match server.get_ssl_mode() {
-        SslMode::Require => {
-            Manager::new(server, connector(&config.tls, config.skip_hostname_check)?, context)
-        }
+    Ok(match (config.verified_tls.clone(), server.get_ssl_mode()) {
         #[cfg(feature = "tls")]
-        SslMode::Prefer => Manager::new(server, client_config::unverified_connector()?, context),
+        (Some(verified), _) => Manager::new(server, move || verified.connector.current(), context),
+        #[cfg(feature = "tls")]
+        (None, SslMode::Prefer) => {
+            let connector = client_config::unverified_connector()?;
+            Manager::new(server, move || connector.clone(), context)
+        }
         _ => {
             server.ssl_mode(SslMode::Disable);
-            Manager::new(server, NoTls, context)
+            Manager::new(server, || NoTls, context)
         }
     })
 }
@@ -63,9 +88,4 @@ pub(crate) fn describe(server: &Config) -> &'static str {
         }
         _ => "without TLS",
     }
-}
-
-#[cfg(not(feature = "tls"))]
-fn connector(_: &Tls, _: bool) -> Result<NoTls, InvalidSetting> {
-    Err(InvalidSetting::new("address", format!("asks for TLS, so {ENABLE_FEATURE}; {VERIFICATION}")))
 }

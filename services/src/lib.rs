@@ -5,6 +5,7 @@
 //! [`rabbitmq`] or [`redis`]. The crate also has readiness [probes](probe), helpers that [`wait`] for a condition,
 //! and a TCP proxy that injects network faults.
 
+pub mod certificates;
 pub mod faketime;
 mod folder;
 pub mod hosted;

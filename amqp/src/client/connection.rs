@@ -6,8 +6,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::Password;
 use einmal::connect::NoPassword;
-use einmal::{Password, Tls};
 use futures_util::{AsyncRead, AsyncWrite};
 use lapin::runtime::default_runtime;
 use lapin::tcp::AMQPUriTcpExt;
@@ -15,7 +15,7 @@ use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{Connection, ConnectionProperties, ErrorKind};
 use tokio::time::timeout;
 
-use crate::client::tls::encrypt;
+use crate::client::tls::{Certificates, encrypt};
 use crate::config::AmqpConfig;
 use crate::config::address::Address;
 use crate::error::{AmqpError, AmqpErrorKind};
@@ -35,7 +35,7 @@ struct BrokerInner {
     /// The index of the node that last accepted a connection.
     last_node: Mutex<Option<usize>>,
     password: Option<Password>,
-    tls: Tls,
+    tls: Certificates,
     /// The connection name that the broker's management UI shows.
     name: String,
     /// The timeout for connecting and for each response.

@@ -7,27 +7,46 @@ use einmal::{InvalidSetting, Tls};
 use futures_util::{AsyncRead, AsyncWrite};
 use lapin::tcp::AsyncTcpStream;
 
-/// Validates the TLS settings before any connection is opened.
-pub(crate) fn check(tls: &Tls, encrypted: bool) -> Result<(), InvalidSetting> {
-    if encrypted && !cfg!(feature = "tls") {
-        return Err(InvalidSetting::new(
-            "address",
-            "is amqps, which needs the feature `amqp-tls` of einmal-app, or `tls` of einmal-amqp",
-        ));
+/// The last good certificates. Each connection builds its configuration from them, because it uses the system's roots
+/// and the program's crypto provider as they are at that time.
+#[derive(Clone)]
+pub(crate) struct Certificates {
+    #[cfg(feature = "tls")]
+    tls: einmal::__private::RenewingTls<Tls>,
+}
+
+impl Certificates {
+    /// Validates the TLS settings before any connection is opened.
+    pub(crate) fn new(tls: &Tls, encrypted: bool) -> Result<Self, InvalidSetting> {
+        if encrypted && !cfg!(feature = "tls") {
+            return Err(InvalidSetting::new(
+                "address",
+                "is amqps, which needs the feature `amqp-tls` of einmal-app, or `tls` of einmal-amqp",
+            ));
+        }
+        tls.check((!encrypted).then_some("the address is not amqps"))?;
+        Ok(Self {
+            #[cfg(feature = "tls")]
+            tls: einmal::__private::RenewingTls::new(tls.clone(), tls.clone(), |tls| {
+                match client_config(tls) {
+                    Ok(_) => Ok(tls.clone()),
+                    Err(error) => Err(InvalidSetting::new("tls", format!("can't be used: {error}"))),
+                }
+            }),
+        })
     }
-    tls.check((!encrypted).then_some("the address is not amqps"))
 }
 
 #[cfg(feature = "tls")]
 pub(crate) async fn encrypt<S>(
     plain: AsyncTcpStream<S>,
     host: &str,
-    tls: &Tls,
+    certificates: &Certificates,
 ) -> io::Result<AsyncTcpStream<S>>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let connector = lapin::tcp::RustlsConnector::from(client_config(tls)?);
+    let connector = lapin::tcp::RustlsConnector::from(client_config(&certificates.tls.current())?);
     // The TLS handshake future is large, so box it.
     Box::pin(plain.into_rustls(&connector, host)).await.map_err(|error| {
         match error.get_ref().and_then(|cause| cause.downcast_ref()) {
@@ -66,9 +85,13 @@ fn client_config(tls: &Tls) -> io::Result<rustls::ClientConfig> {
     client.with_client_auth_cert(chain, key).map_err(io::Error::other)
 }
 
-/// Never called, because [`check`] rejects an `amqps` address in a build without TLS.
+/// Never called, because [`Certificates::new`] rejects an `amqps` address in a build without TLS.
 #[cfg(not(feature = "tls"))]
-pub(crate) async fn encrypt<S>(_: AsyncTcpStream<S>, _: &str, _: &Tls) -> io::Result<AsyncTcpStream<S>>
+pub(crate) async fn encrypt<S>(
+    _: AsyncTcpStream<S>,
+    _: &str,
+    _: &Certificates,
+) -> io::Result<AsyncTcpStream<S>>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {

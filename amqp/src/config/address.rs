@@ -1,7 +1,7 @@
 //! Parses a broker address in the forms that people commonly write, into one lapin URI for each node.
 
-use einmal::__private::log_early;
-use einmal::connect::address::{check_name, check_start, file, has_host, shown, unescaped};
+use einmal::__private::{Pem, log_early, trust_also_pem, with_identity_pem};
+use einmal::connect::address::{check_name, check_start, has_host, shown, unescaped};
 use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Tls};
 use lapin::uri::{AMQPScheme, AMQPUri};
@@ -95,10 +95,10 @@ impl Address {
                 "heartbeat" | "frame_max" | "channel_max" | "connection_timeout" | "auth_mechanism" => {}
                 "verify" if value == "verify_peer" => {}
                 "cacertfile" if self.is_encrypted() && tls.roots(true).own.is_none() => {
-                    tls = tls.trust_also(file(&name, &value)?);
+                    tls = trust_also_pem(tls, Pem::from_parameter(&name, &value)?);
                 }
-                "certfile" if lacks_identity => certificate = Some(file(&name, &value)?),
-                "keyfile" if lacks_identity => key = Some(file(&name, &value)?),
+                "certfile" if lacks_identity => certificate = Some(Pem::from_parameter(&name, &value)?),
+                "keyfile" if lacks_identity => key = Some(Pem::from_parameter(&name, &value)?),
                 _ if name.contains('@') => return Err(unescaped()),
                 // Don't log the name, because it may be the rest of an unescaped password.
                 _ if self.query.contains('@') => {
@@ -111,7 +111,7 @@ impl Address {
         }
         Ok(match certificate {
             // One file can contain both the certificate and the key.
-            Some(certificate) => tls.identity(&certificate, key.as_ref().unwrap_or(&certificate)),
+            Some(certificate) => with_identity_pem(tls, certificate.clone(), key.unwrap_or(certificate)),
             None => tls,
         })
     }

@@ -1,4 +1,4 @@
-//! Builds a rustls client configuration from [`Tls`], for the PostgreSQL and Redis stores and the webhook destination.
+//! Builds a rustls client configuration from [`Tls`].
 
 use std::sync::Arc;
 
@@ -65,6 +65,11 @@ pub fn root_store(tls: &Tls, unusable: UnusableRoot) -> Result<RootCertStore, In
         ));
     }
     Ok(roots)
+}
+
+/// Returns whether `pem` is well-formed, and has a certificate that can be a root.
+pub(super) fn has_usable_root(pem: &str) -> bool {
+    parse_certificates(pem).is_ok_and(|parsed| RootCertStore::empty().add_parsable_certificates(parsed).0 > 0)
 }
 
 fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, InvalidSetting> {

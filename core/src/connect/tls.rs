@@ -2,11 +2,14 @@
 
 use std::fmt;
 
-use super::unquoted;
+use super::pem::Pem;
 use crate::error::InvalidSetting;
 
 /// TLS certificates for a connection. They require the adapter's `tls` feature. By default, the system's root
 /// certificates are trusted and the client presents no certificate.
+///
+/// The methods take PEM text, so a renewed certificate needs a restart. PostgreSQL, RabbitMQ, NATS and MQTT follow a
+/// renewal if the address or an environment variable names the files instead.
 ///
 /// `Debug` does not show the private key.
 ///
@@ -26,12 +29,12 @@ use crate::error::InvalidSetting;
 #[derive(Clone, Default)]
 #[must_use]
 pub struct Tls {
-    /// The certificate authorities that the user has set, in PEM format.
-    authorities: Option<String>,
+    /// The certificate authorities that the user has set.
+    pub(super) authorities: Option<Pem>,
     /// Whether the system's roots are trusted too. `None` uses the adapter's default.
-    with_system: Option<bool>,
-    /// The client certificate and its private key, in PEM format.
-    identity: Option<(String, String)>,
+    pub(super) with_system: Option<bool>,
+    /// The client certificate and its private key.
+    pub(super) identity: Option<(Pem, Pem)>,
 }
 
 /// The root certificates that an adapter must trust.
@@ -47,23 +50,23 @@ pub struct Roots<'a> {
 impl Tls {
     /// Trusts these PEM certificates instead of the system's roots.
     pub fn trust_only(self, authorities: impl Into<String>) -> Self {
-        Self { with_system: Some(false), ..self.trust(authorities) }
+        trust_only_pem(self, Pem::from_text(&authorities.into()))
     }
 
     /// Trusts these PEM certificates in addition to the system's roots.
     pub fn trust_also(self, authorities: impl Into<String>) -> Self {
-        Self { with_system: Some(true), ..self.trust(authorities) }
+        trust_also_pem(self, Pem::from_text(&authorities.into()))
     }
 
     /// Behaves like [`trust_also`](Self::trust_also) for RabbitMQ, and like [`trust_only`](Self::trust_only) for
     /// other adapters. Prefer those two methods.
     pub fn trust(self, authorities: impl Into<String>) -> Self {
-        Self { authorities: Some(normalize_pem(&authorities.into())), with_system: None, ..self }
+        Self { authorities: Some(Pem::from_text(&authorities.into())), with_system: None, ..self }
     }
 
     /// Sets the client certificate (or chain) and its unencrypted private key, both in PEM format.
     pub fn identity(self, certificate: impl Into<String>, key: impl Into<String>) -> Self {
-        Self { identity: Some((normalize_pem(&certificate.into()), normalize_pem(&key.into()))), ..self }
+        with_identity_pem(self, Pem::from_text(&certificate.into()), Pem::from_text(&key.into()))
     }
 
     /// Returns the roots to trust. `system_by_default` is whether [`trust`](Self::trust) includes the system's roots
@@ -71,7 +74,7 @@ impl Tls {
     #[doc(hidden)]
     #[must_use]
     pub fn roots(&self, system_by_default: bool) -> Roots<'_> {
-        let own = self.authorities.as_deref();
+        let own = self.authorities.as_ref().map(Pem::text);
         Roots { own, system: own.is_none() || self.with_system.unwrap_or(system_by_default) }
     }
 
@@ -79,7 +82,7 @@ impl Tls {
     #[doc(hidden)]
     #[must_use]
     pub fn certificate_and_key(&self) -> Option<(&str, &str)> {
-        self.identity.as_ref().map(|(certificate, key)| (certificate.as_str(), key.as_str()))
+        self.identity.as_ref().map(|(certificate, key)| (certificate.text(), key.text()))
     }
 
     /// Validates the settings. Adapters call this when they are built. `unencrypted_reason` explains why the
@@ -90,7 +93,7 @@ impl Tls {
     #[doc(hidden)]
     pub fn check(&self, unencrypted_reason: Option<&str>) -> Result<(), InvalidSetting> {
         let (certificate, key) = self.certificate_and_key().unzip();
-        let mut certificates = self.authorities.as_deref().into_iter().chain(certificate).peekable();
+        let mut certificates = self.authorities.iter().map(Pem::text).chain(certificate).peekable();
         let problem = match unencrypted_reason {
             Some(reason) if certificates.peek().is_some() => &format!("has no effect: {reason}"),
             _ if certificates.any(|text| !text.contains("CERTIFICATE-----")) => {
@@ -106,10 +109,19 @@ impl Tls {
     }
 }
 
-/// Normalizes PEM text. In an environment variable, its line breaks are often written as a literal `\n`.
-fn normalize_pem(text: &str) -> String {
-    let text = unquoted(text).replace("\\r\\n", "\n").replace("\\n", "\n");
-    text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
+/// Like [`Tls::trust_only`], for certificates that may come from a file.
+pub fn trust_only_pem(tls: Tls, authorities: Pem) -> Tls {
+    Tls { authorities: Some(authorities), with_system: Some(false), ..tls }
+}
+
+/// Like [`Tls::trust_also`], for certificates that may come from a file.
+pub fn trust_also_pem(tls: Tls, authorities: Pem) -> Tls {
+    Tls { authorities: Some(authorities), with_system: Some(true), ..tls }
+}
+
+/// Like [`Tls::identity`], for a certificate and a key that may come from files.
+pub fn with_identity_pem(tls: Tls, certificate: Pem, key: Pem) -> Tls {
+    Tls { identity: Some((certificate, key)), ..tls }
 }
 
 impl fmt::Debug for Tls {

@@ -6,12 +6,13 @@ use einmal::MemoryStore;
 use einmal::check::Severity::{Failed, Passed, Unchecked};
 use einmal_app::Mqtt;
 use einmal_mqtt::MqttConnection;
+use einmal_services::certificates::{Certificates, Renewal};
 use einmal_services::free_port;
 use einmal_tests::kafka_secure::SecureListeners;
 use einmal_tests::running::Running;
 
 use crate::doctor::assert_findings;
-use crate::fixture::{Handled, builder, config, reading, server, start, until_cleared};
+use crate::fixture::{Handled, builder, config, reading, send, server, start, until_cleared};
 
 fn connection(variables: &[(&str, &str)]) -> MqttConnection {
     Mqtt::from_vars(variables.iter().copied()).unwrap().connection()
@@ -79,5 +80,35 @@ async fn tls_verifies_the_broker_and_presents_the_client_certificate() {
     ] {
         let findings = assert_findings(config(wrong), [Failed, Unchecked, Unchecked, Unchecked]).await;
         assert!(findings.contains(cause), "{findings}");
+    }
+}
+
+#[tokio::test]
+async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
+    let mut certificates = Certificates::new().unwrap();
+    let port = free_port().unwrap();
+    let [root, certificate, key] = certificates.server_files();
+    let settings = format!(
+        "listener {port} 127.0.0.1\ncafile {root}\ncertfile {certificate}\nkeyfile {key}\nrequire_certificate true"
+    );
+    let Some(mut server) = server(&format!("persistence true\n{settings}")) else { return };
+    let url = format!("mqtts://127.0.0.1:{port}");
+    let [root, certificate, key] = certificates.client_files();
+    let broker = connection(&[
+        ("MQTT_URL", &url),
+        ("MQTT_CA", &root),
+        ("MQTT_CERT", &certificate),
+        ("MQTT_KEY", &key),
+    ]);
+    let handled = Handled::default();
+    let gateway = start(config(broker), MemoryStore::default(), handled.handler()).await;
+
+    for (id, renewal) in [Renewal::Root, Renewal::Client].into_iter().enumerate() {
+        certificates.renew(renewal).unwrap();
+        // A graceful stop saves the session, which receives the message while the gateway reconnects.
+        server.stop().unwrap();
+        server.restart().unwrap();
+        send(&server, id..id + 1);
+        handled.assert_becomes(&gateway, 0..=id).await;
     }
 }

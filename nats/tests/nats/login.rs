@@ -7,6 +7,7 @@ use einmal::connect::rustls_config::{UnusableRoot, client_config};
 use einmal_nats::{
     NatsConfig, NatsConfigBuilder, NatsConnection, NatsDestination, NatsWorker, Password, Tls, check,
 };
+use einmal_services::certificates::{Certificates, Renewal};
 use einmal_tests::kafka_secure::SecureListeners;
 use einmal_tests::running::{Running, Runs};
 use nkeys::KeyPair;
@@ -134,6 +135,33 @@ async fn mutual_tls_verifies_the_server_and_never_falls_back_to_plain_text() {
     server.restart().unwrap();
     assert_refused(trusting("stranger.pem"), "UnknownIssuer").await;
     assert_works(trusting("authority.pem")).await;
+}
+
+#[tokio::test]
+async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
+    let mut certificates = Certificates::new().unwrap();
+    let [root, certificate, key] = certificates.server_files();
+    let tls = format!(
+        "cert_file: {certificate:?}, key_file: {key:?}, ca_file: {root:?}, verify: true, timeout: 30"
+    );
+    let Some(mut server) = server(&format!("tls {{ {tls} }}")) else { return };
+    let [root, certificate, key] = certificates.client_files();
+    let variables =
+        [("NATS_URL", server.address()), ("NATS_CA", root), ("NATS_CERT", certificate), ("NATS_KEY", key)];
+    let connection = einmal_app::Nats::from_vars(variables).unwrap().connection();
+    let runs = Runs::default();
+    let running = start(config(connection.clone()).fail_on_refusal(false), runs.counter());
+    until_healthy(&running).await;
+    let relay = TestRelay::start(NatsDestination::subject(connection, "orders.a").build().unwrap());
+
+    for renewal in [None, Some(Renewal::Root), Some(Renewal::Client)] {
+        if let Some(renewal) = renewal {
+            certificates.renew(renewal).unwrap();
+            server.restart().unwrap();
+        }
+        let ids = relay.send([message().payload("{}")]).await;
+        running.until("the message", || Ok(runs.count(&ids[0]) == 1)).await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -6,11 +6,12 @@ use std::process::Command;
 use einmal::claim::ClaimAnswer;
 use einmal::{DedupStoreExt, Password, TransactionalStore};
 use einmal_postgres::{PostgresStore, Tls};
+use einmal_services::certificates::{Certificates, Renewal};
 use einmal_services::postgres::Programs;
 use tempfile::TempDir;
 
 use crate::common::pooler::Pooler;
-use crate::common::{Schema, dedicated, request};
+use crate::common::{Schema, WAIT_TIMEOUT, connect, dedicated, request, until_row};
 
 /// Creates a self-signed certificate for 127.0.0.1, and returns the paths of the certificate and its key.
 fn certificate(dir: &TempDir, name: &str) -> (String, String) {
@@ -110,6 +111,59 @@ async fn hosted_database_address_works_and_its_password_can_rotate() {
     );
     fs::write(&secret, "new\n").unwrap();
     assert_eq!(write().await.unwrap(), 1);
+}
+
+#[cfg(feature = "sqlx-0_8")]
+#[tokio::test]
+async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
+    let Some((dir, server)) = dedicated::cluster("renewed_certificates") else { return };
+    let mut certificates = Certificates::new().unwrap();
+    let [root, certificate, key] = certificates.server_files();
+    Programs::find().unwrap().chown_dir(key.as_ref()).unwrap();
+    let rules = "hostnossl all einmal 127.0.0.1/32 trust\nhostssl all einmal 127.0.0.1/32 trust clientcert=verify-ca\n";
+    fs::write(dir.path().join("data/pg_hba.conf"), rules).unwrap();
+    let files = [
+        format!("ssl_ca_file={root}"),
+        format!("ssl_cert_file={certificate}"),
+        format!("ssl_key_file={key}"),
+    ];
+    server.start(&["ssl=on", &files[0], &files[1], &files[2]]).unwrap();
+    let admin = connect(&server.address()).await;
+
+    let [root, certificate, key] = certificates.client_files();
+    let url = format!(
+        "{}?sslmode=verify-full&sslrootcert={root}&sslcert={certificate}&sslkey={key}",
+        server.address()
+    );
+    let store = PostgresStore::migrate_and_connect(einmal_postgres::PostgresConfig::new(&url).unwrap())
+        .await
+        .unwrap();
+    // sqlx is built without TLS here, so the pool's only connection is opened before the pool gets the address.
+    let pool =
+        sqlx::postgres::PgPoolOptions::new().max_connections(1).connect(&server.address()).await.unwrap();
+    pool.set_connect_options(url.parse().unwrap());
+    let inbox = Box::pin(einmal_postgres::inbox(pool)).await.unwrap();
+
+    for renewal in [Renewal::Root, Renewal::Client] {
+        certificates.renew(renewal).unwrap();
+        let id = format!("{renewal:?}");
+        store.claim(request(&format!("{id} on an open connection"))).await.unwrap();
+
+        // The postmaster has read its files when it has passed the signal on to this session.
+        let loaded_at = "SELECT pg_conf_load_time()::text";
+        let before: String = admin.query_one(loaded_at, &[]).await.unwrap().get(0);
+        admin.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+        until_row(&admin, &format!("SELECT WHERE pg_conf_load_time() > '{before}'")).await;
+        admin
+            .batch_execute("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_ssl WHERE ssl")
+            .await
+            .unwrap();
+        let claims = async || {
+            store.claim(request(&id)).await.is_ok()
+                && inbox.claim(request(&format!("{id} inbox"))).await.is_ok()
+        };
+        einmal_services::wait::until_async("new connections", WAIT_TIMEOUT, claims).await;
+    }
 }
 
 #[tokio::test]

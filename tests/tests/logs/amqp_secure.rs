@@ -2,9 +2,11 @@
 
 use einmal::MemoryStore;
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues, Tls};
-use einmal_services::{Service, address_or_skip, skip};
+use einmal_services::certificates::{Certificates, Renewal};
+use einmal_services::rabbitmq::Release;
+use einmal_services::{Service, address_or_skip, free_port, skip};
 use einmal_tests::amqp::Queue;
-use einmal_tests::amqp_broker::NO_DEDICATED_BROKER;
+use einmal_tests::amqp_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
 use einmal_tests::amqp_raw::{RawChannel, properties, short};
 use einmal_tests::amqp_secure::SecureBroker;
 use einmal_tests::kafka_secure::USER;
@@ -122,4 +124,38 @@ async fn client_presents_its_certificate_for_mutual_tls() {
         assert_eq!(by_files.clone().tls(only).build().unwrap().connect().await.is_ok(), is_trusted);
     }
     assert_eq!(logs.lines(&["BEGIN", "KEY"]), Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
+    let mut certificates = Certificates::new().unwrap();
+    let port = free_port().unwrap();
+    let [root, certificate, key] = certificates.server_files();
+    let settings = format!(
+        "listeners.ssl.default = 127.0.0.1:{port}\nssl_options.cacertfile = {root}\nssl_options.certfile = {certificate}\n\
+         ssl_options.keyfile = {key}\nssl_options.verify = verify_peer\nssl_options.fail_if_no_peer_cert = true"
+    );
+    let test = "new_connection_uses_a_new_root_and_a_renewed_client_certificate";
+    let Some(broker) = DedicatedBroker::for_test(test, Release::default(), &settings).await.unwrap() else {
+        return;
+    };
+    let queue = Queue::on(broker.address(), "renewal", Queues::classic()).await.unwrap();
+    let [root, certificate, key] = certificates.client_files();
+    let address = format!(
+        "amqps://guest:guest@127.0.0.1:{port}/%2f?cacertfile={root}&certfile={certificate}&keyfile={key}"
+    );
+    let (worker, runs) = worker(AmqpConfig::builder(address, &queue.name));
+    queue.publish(0..1).await.unwrap();
+    worker.until("the first message", || Ok(runs.ids() == 1)).await.unwrap();
+
+    for (number, renewal) in (1..).zip([Renewal::Root, Renewal::Client]) {
+        certificates.renew(renewal).unwrap();
+        let reconnect = "ssl:clear_pem_cache(), [rabbit_networking:close_connection(C, \"renewed\") \
+            || C <- rabbit_networking:local_connections(), rabbit_networking:connection_info(C, [ssl]) =:= [{ssl, true}]].";
+        let handled = runs.ids();
+        assert_ne!(broker.control(&["eval", reconnect]).await.unwrap().trim(), "[]");
+        queue.publish(number..number + 1).await.unwrap();
+        worker.until("the next message", || Ok(runs.ids() > handled)).await.unwrap();
+    }
+    worker.stop().await.unwrap();
 }

@@ -14,6 +14,8 @@ mod amqp_queue_checks;
 mod amqp_secure;
 mod amqp_setups;
 mod capture;
+#[cfg(feature = "amqp-tls")]
+mod certificate_files;
 mod kafka_lost_offsets;
 #[cfg(feature = "secure")]
 mod kafka_secure;
