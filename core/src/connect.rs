@@ -2,6 +2,7 @@
 
 #[doc(hidden)]
 pub mod address;
+mod any_address;
 #[doc(hidden)]
 pub mod environment;
 mod password;
@@ -15,6 +16,12 @@ pub(crate) mod tls;
 
 pub use password::{NoPassword, Password};
 pub use tls::{Roots, Tls};
+
+/// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
+#[doc(hidden)]
+pub mod __private {
+    pub use super::any_address::connect_to_any;
+}
 
 /// Trims the whitespace and byte order mark that often surround a value read from a file.
 #[doc(hidden)]

@@ -1,17 +1,15 @@
 //! [`MqttConnection`]: the address, login and certificates with which to reach a broker.
 
 use std::net::Ipv6Addr;
-use std::time::Duration;
 use std::{fmt, io};
 
+use einmal::connect::__private::connect_to_any;
 use einmal::connect::{address, unquoted};
+use einmal::options::SystemClock;
 use einmal::{InvalidSetting, Password, Tls};
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
-use tokio::task::JoinSet;
-
-const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
@@ -108,7 +106,8 @@ impl MqttConnection {
     /// Opens the socket of a [checked](Self::checked) connection.
     pub(crate) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
         let (host, port) = self.server().map_err(io::Error::other)?;
-        let socket = connect_to_any(host, port).await?;
+        let addresses = lookup_host((host, port)).await?.collect();
+        let socket = connect_to_any(addresses, &SystemClock, None, TcpStream::connect).await?;
         socket.set_nodelay(true)?;
         #[cfg(feature = "tls")]
         if let Some(connector) = &self.connector {
@@ -156,25 +155,6 @@ impl MqttConnection {
             _ => Err(invalid_address()),
         }
     }
-}
-
-/// The attempts overlap, so that an address that drops packets, as broken IPv6 does, can't hide a working one.
-async fn connect_to_any(host: &str, port: u16) -> io::Result<TcpStream> {
-    let mut attempts = JoinSet::new();
-    for (index, address) in (0_u32..).zip(lookup_host((host, port)).await?) {
-        attempts.spawn(async move {
-            tokio::time::sleep(NEXT_ADDRESS_AFTER * index).await;
-            TcpStream::connect(address).await
-        });
-    }
-    let mut last_error = io::Error::other("the host has no address");
-    while let Some(attempt) = attempts.join_next().await {
-        match attempt? {
-            Ok(socket) => return Ok(socket),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
 }
 
 fn invalid_address() -> InvalidSetting {

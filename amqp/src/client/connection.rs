@@ -3,16 +3,21 @@
 //! A worker consumes and publishes on separate connections. A broker with a memory alarm blocks the publishing
 //! connection, and that must not block acks.
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use einmal::Password;
+use einmal::connect::__private::connect_to_any;
 use einmal::connect::NoPassword;
+use einmal::options::SystemClock;
 use futures_util::{AsyncRead, AsyncWrite};
 use lapin::runtime::default_runtime;
-use lapin::tcp::AMQPUriTcpExt;
-use lapin::uri::{AMQPScheme, AMQPUri};
+use lapin::tcp::AsyncTcpStream;
+use lapin::uri::AMQPUri;
 use lapin::{Connection, ConnectionProperties, ErrorKind};
+use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use crate::client::tls::{Certificates, encrypt};
@@ -97,11 +102,6 @@ impl AmqpConfig {
     }
 }
 
-/// Returns the node's address with the plain scheme, because this crate adds TLS to the socket itself.
-fn plain(node: &AMQPUri) -> AMQPUri {
-    AMQPUri { scheme: AMQPScheme::AMQP, ..node.clone() }
-}
-
 impl Broker {
     pub(crate) fn new(config: &AmqpConfig) -> Self {
         let AmqpConfig { address, login, tls, name, limits, .. } = config.clone();
@@ -116,12 +116,12 @@ impl Broker {
         let name = format!("{}, {purpose}", self.0.name);
         self.try_nodes(|node| {
             let properties = ConnectionProperties::default().with_connection_name(name.as_str().into());
-            let tls = self.0.address.is_encrypted().then(|| self.0.tls.clone());
+            let broker = self.clone();
             async move {
                 let socket = async move |node: AMQPUri, runtime| {
-                    let socket = plain(&node).connect_async(&runtime).await?;
-                    let Some(tls) = &tls else { return Ok(socket) };
-                    Ok(encrypt(socket, &node.authority.host, tls).await?)
+                    Ok(broker
+                        .open_socket(&node, |address| AsyncTcpStream::connect(&runtime, address))
+                        .await?)
                 };
                 Connection::connector(node, default_runtime()?, socket, properties).await
             }
@@ -135,13 +135,29 @@ impl Broker {
         &self,
     ) -> Result<(impl AsyncRead + AsyncWrite + Send + Unpin + 'static, AMQPUri), BrokerError> {
         self.try_nodes(|node| async move {
-            let socket = plain(&node).connect_async(&default_runtime()?).await?;
-            match self.0.address.is_encrypted() {
-                true => Ok((encrypt(socket, &node.authority.host, &self.0.tls).await?, node)),
-                false => Ok((socket, node)),
-            }
+            let runtime = default_runtime()?;
+            let socket =
+                self.open_socket(&node, |address| AsyncTcpStream::connect(&runtime, address)).await?;
+            Ok((socket, node))
         })
         .await
+    }
+
+    /// Connects to any of the node's IP addresses, and adds TLS if the address requires it. The caller supplies `open`,
+    /// because lapin does not export the types of its runtime and its socket.
+    async fn open_socket<S, F>(
+        &self,
+        node: &AMQPUri,
+        open: impl Fn(SocketAddr) -> F,
+    ) -> io::Result<AsyncTcpStream<S>>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        F: Future<Output = io::Result<AsyncTcpStream<S>>>,
+    {
+        let host = node.authority.host.as_str();
+        let addresses = lookup_host((host, node.authority.port)).await?.collect();
+        let socket = connect_to_any(addresses, &SystemClock, Some(self.0.timeout), open).await?;
+        if self.0.address.is_encrypted() { encrypt(socket, host, &self.0.tls).await } else { Ok(socket) }
     }
 
     /// Tries each node, starting with the one that last accepted a connection.

@@ -111,7 +111,7 @@ impl Connection {
                     _ => CallError::unavailable(Cause::Disconnected, message),
                 }
             };
-            let stream = config.connector.connect(endpoint).await.map_err(unreachable)?;
+            let stream = config.connector.connect(endpoint, config.timeout).await.map_err(unreachable)?;
             let stream = Recording { stream, greeting: Arc::clone(&greeting) };
             let info = RedisConnectionInfo::default().set_skip_set_lib_name();
             let settings = AsyncConnectionConfig::new();

@@ -3,10 +3,13 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
+use einmal::connect::__private::connect_to_any;
+use einmal::options::SystemClock;
 use einmal::{InvalidSetting, Tls};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 
 use crate::address::Endpoint;
 
@@ -28,12 +31,17 @@ impl std::fmt::Debug for Connector {
 }
 
 impl Connector {
-    pub(super) async fn connect(&self, endpoint: &Endpoint) -> io::Result<Box<dyn Stream>> {
+    /// The caller applies `timeout`.
+    pub(super) async fn connect(
+        &self,
+        endpoint: &Endpoint,
+        timeout: Duration,
+    ) -> io::Result<Box<dyn Stream>> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            return Ok(Box::new(Box::pin(tls.connect(endpoint, || tcp(endpoint))).await?));
+            return Ok(Box::new(Box::pin(tls.connect(endpoint, || tcp(endpoint, timeout))).await?));
         }
-        Ok(Box::new(tcp(endpoint).await?))
+        Ok(Box::new(tcp(endpoint, timeout).await?))
     }
 
     #[cfg(not(feature = "tls"))]
@@ -55,8 +63,9 @@ impl Connector {
     }
 }
 
-async fn tcp(endpoint: &Endpoint) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect((&*endpoint.host, endpoint.port)).await?;
+async fn tcp(endpoint: &Endpoint, timeout: Duration) -> io::Result<TcpStream> {
+    let addresses = lookup_host((&*endpoint.host, endpoint.port)).await?.collect();
+    let stream = connect_to_any(addresses, &SystemClock, Some(timeout), TcpStream::connect).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }

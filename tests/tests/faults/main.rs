@@ -13,6 +13,8 @@ mod accept;
 mod chaos;
 mod corruption;
 mod crash_loop;
+#[cfg(target_os = "linux")]
+mod host_addresses;
 mod inbox_modes;
 mod job_pool;
 mod kill;

@@ -11,11 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::connect::__private::connect_to_any;
 use einmal::connect::rustls_config::{UnusableRoot, client_config};
 use einmal::{Clock, InvalidSetting, Tls};
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
 use http::{Request, Response, response};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -38,8 +37,6 @@ const BODY_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_HEAD: usize = 64 * 1024;
 /// Connections are not reused after being idle this long, because a NAT or firewall may have dropped them silently.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to wait for a connection attempt before also trying the next address (RFC 8305).
-const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// How long a proxy may try one address of a host that has others.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -175,7 +172,7 @@ impl Transport {
                 AddressGuard::allow_all().addresses(&proxy.url).await.map_err(std::io::Error::other)?;
             let mut last_error = std::io::Error::from(std::io::ErrorKind::AddrNotAvailable);
             for (left, target) in (0..targets.len()).rev().zip(targets) {
-                let mut stream = self.connect_to_any(addresses.clone(), proxy.url.port).await?;
+                let mut stream = self.open_socket(&addresses, proxy.url.port).await?;
                 let open = proxy.open_tunnel(&mut stream, &target);
                 let opened = match left {
                     0 => Some(open.await),
@@ -197,7 +194,7 @@ impl Transport {
         let stream = match &self.proxy {
             Some(proxy) => self.connect_through(proxy, url).await?,
             None => self
-                .connect_to_any(self.addresses(url).await?, url.port)
+                .open_socket(&self.addresses(url).await?, url.port)
                 .await
                 .map_err(SendError::from_error)?,
         };
@@ -219,32 +216,9 @@ impl Transport {
         .await
     }
 
-    /// Tries the addresses in order, with overlapping attempts, and returns the first connection that succeeds.
-    async fn connect_to_any(&self, addresses: Vec<IpAddr>, port: u16) -> std::io::Result<TcpStream> {
-        let mut remaining = addresses.into_iter();
-        let mut attempts = FuturesUnordered::new();
-        let mut last_error = std::io::ErrorKind::AddrNotAvailable.into();
-        loop {
-            attempts
-                .extend(remaining.next().map(|address| TcpStream::connect(SocketAddr::new(address, port))));
-            let ended = match remaining.len() {
-                0 => Some(attempts.next().await),
-                _ => {
-                    with_deadline(
-                        &*self.clock,
-                        self.clock.monotonic() + CONNECTION_ATTEMPT_DELAY,
-                        attempts.next(),
-                    )
-                    .await
-                }
-            };
-            match ended {
-                Some(Some(Ok(stream))) => return Ok(stream),
-                Some(Some(Err(error))) => last_error = error,
-                Some(None) => return Err(last_error),
-                None => {}
-            }
-        }
+    async fn open_socket(&self, addresses: &[IpAddr], port: u16) -> std::io::Result<TcpStream> {
+        let addresses = addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
+        connect_to_any(addresses, &*self.clock, None, TcpStream::connect).await
     }
 }
 

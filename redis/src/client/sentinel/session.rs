@@ -59,7 +59,11 @@ impl<'a> Session<'a> {
         let (connection, hello) = Connection::open(config, endpoint).await?;
         let subscribe = async {
             let failed = |error: RedisError| CallError::from_redis_error(endpoint, &error);
-            let stream = config.connector.connect(endpoint).await.map_err(|error| failed(error.into()))?;
+            let stream = config
+                .connector
+                .connect(endpoint, config.timeout)
+                .await
+                .map_err(|error| failed(error.into()))?;
             let events =
                 Some(PubSub::new(&hello.login.set_skip_set_lib_name(), stream).await.map_err(failed)?);
             let mut session = Self {
