@@ -195,6 +195,7 @@ pub mod __private {
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_key};
+    pub use crate::worker::pull::discards::with_ongoing_loss;
     pub use crate::worker::reports::deployment::Deployment;
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
 }

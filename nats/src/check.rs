@@ -5,6 +5,8 @@ mod permissions;
 mod plan;
 mod stream;
 
+use std::time::Duration;
+
 use einmal::Policy;
 use einmal::check::{Finding, Severity};
 use einmal::worker::pull::{Subscription, deliveries_needed};
@@ -19,6 +21,8 @@ use crate::{DeadLetterSubject, NatsConfig, subject};
 const DEAD_LETTERS: &str = "dead_letters";
 const FILTER: &str = "filter";
 const PERMISSIONS: &str = "permissions";
+/// The time that a lagging replica gets to reach the consumer's position.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// Makes the checks of a starting worker, and lists what a client can't examine as unchecked. It creates nothing and
 /// takes no message.
@@ -39,6 +43,10 @@ const PERMISSIONS: &str = "permissions";
 ///   worker's.
 /// - The ack policy is not `explicit`, `MaxDeliver` is 1, or `AckWait` or a step of `BackOff` is under 100 ms.
 /// - The dead letters' stream is read by this consumer, or has interest retention without a consumer.
+///
+/// # Skipped messages
+/// The check fails if the consumer's position is past the end of its stream, as after a power loss. A worker keeps
+/// running, and reports the health issue `discarded`.
 ///
 /// # Warnings
 /// - The consumer is ephemeral or paused, or has an `InactiveThreshold`, the replay policy `original`, or a
@@ -288,7 +296,13 @@ impl Checks<'_> {
 
     /// One sample can show a loss but can't rule one out, so this never passes.
     async fn discards(&mut self) -> Result<()> {
-        let discards = Watch::default().poll(self.session, self.config, None).await?;
+        let mut watch = Watch::default();
+        let discards = watch.poll(self.session, self.config, None).await?;
+        if watch.position.has_gap() {
+            tokio::time::sleep(CATCH_UP).await;
+            watch.poll(self.session, self.config, None).await?;
+            self.findings.extend(watch.position.finding().cloned());
+        }
         let found = match (discards.count, discards.suspected) {
             (0, 0) => return Ok(()),
             (0, count) => format!("the stream has probably discarded up to {count} unread messages"),

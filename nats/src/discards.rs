@@ -14,6 +14,7 @@ use crate::NatsConfig;
 use crate::client::api::Consumer;
 use crate::client::stream::{Stream, StreamState};
 use crate::client::{Result, Session};
+use crate::position::PositionWatch;
 
 const MAX_BACKLOGS: usize = 64;
 
@@ -43,6 +44,8 @@ pub(crate) struct Watch {
     /// Samples of a filtered consumer whose unread messages may still be in the stream, oldest first.
     backlogs: Vec<Sample>,
     has_gap: bool,
+    /// Shares the requests of each poll.
+    pub(crate) position: PositionWatch,
 }
 
 impl Watch {
@@ -54,17 +57,18 @@ impl Watch {
     ) -> Result<Discards> {
         let mut discards = Discards::default();
         // The requests are not atomic, so each bound uses the state of the stream that makes the count smaller.
-        let (Some(stream), Some(consumer), Some(Stream { state: after, .. })) = (
+        let (Some(stream), Some(consumer), Some(after)) = (
             session.stream(&config.stream).await?,
             session.consumer(config).await?,
             session.stream(&config.stream).await?,
         ) else {
             return Ok(discards);
         };
-        if !consumer.cluster.name.is_empty() && consumer.cluster.leader.is_empty() {
-            // A follower has responded, and its counters can be stale.
+        if consumer.cluster.is_leaderless() {
             return Ok(discards);
         }
+        self.position.observe(&config.queue, &consumer, &after);
+        let after = after.state;
         let is_dense = gets_every_sequence(&stream, &consumer);
         let mut now = Sample {
             consumer: format!("{} {:?} {is_dense}", consumer.created, consumer.config.filters()),

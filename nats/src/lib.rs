@@ -30,6 +30,7 @@ mod dead_letter;
 mod destination;
 mod discards;
 mod message;
+mod position;
 mod progress;
 mod source;
 mod subject;

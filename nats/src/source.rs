@@ -11,7 +11,7 @@ use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::__private::Deployment;
-use einmal::__private::with_ttl;
+use einmal::__private::{with_ongoing_loss, with_ttl};
 use einmal::worker::pull::{
     Backlog, Discards, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription,
 };
@@ -353,7 +353,9 @@ impl PullClient for Source {
 
     async fn discards(&self, checkpoint: Option<&str>) -> Result<Discards, PullError> {
         let session = self.connector.session().await?;
-        Ok(self.discards.lock().await.poll(&session, &self.config, checkpoint).await?)
+        let mut watch = self.discards.lock().await;
+        let discards = watch.poll(&session, &self.config, checkpoint).await?;
+        Ok(with_ongoing_loss(discards, watch.position.finding().map(ToString::to_string)))
     }
 
     async fn close(&self) {

@@ -50,6 +50,9 @@ use crate::{DeadLetterSubject, NatsConfig, NatsConnection, subject};
 /// A crashed server can forget its last acknowledgements, so with work-queue or interest retention, a report after a
 /// crash can be false.
 ///
+/// The same health issue reports a consumer whose position is past the end of its stream, as after a power loss. Such
+/// a consumer skips new messages, which the metric does not count. The issue then lasts as long as that gap.
+///
 /// # Replaced consumers
 /// If the consumer was replaced, the worker does not acknowledge its earlier deliveries, because their sequence
 /// numbers could now belong to other messages. It can take a second to notice, so wait that long between deleting a

@@ -72,6 +72,12 @@ impl Server {
         format!("nats://127.0.0.1:{}", self.port)
     }
 
+    /// Returns the directory that holds the server's configuration and data.
+    #[must_use]
+    pub fn folder(&self) -> &Path {
+        self.folder.path()
+    }
+
     /// Returns the process ID, if the server is running.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
@@ -100,6 +106,20 @@ impl Server {
             std::thread::sleep(Duration::from_millis(10));
         }
         Err(Error::other(format!("the server did not start: {}", fs::read_to_string(log)?)))
+    }
+
+    /// Shuts the server down gracefully, so that its files are complete.
+    ///
+    /// # Errors
+    /// If the server can't be signalled.
+    pub fn stop(&mut self) -> Result<()> {
+        let Some(child) = &mut self.child else { return Ok(()) };
+        if !Command::new("sh").args(["-c", &format!("kill -INT {}", child.id())]).status()?.success() {
+            return Err(Error::other("the server can't be signalled"));
+        }
+        child.wait()?;
+        self.child = None;
+        Ok(())
     }
 
     /// Kills the server with SIGKILL.

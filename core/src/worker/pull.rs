@@ -24,7 +24,7 @@ mod calls;
 mod client;
 mod collect;
 mod demand;
-mod discards;
+pub(crate) mod discards;
 mod fetch;
 mod held;
 mod lag;

@@ -47,6 +47,7 @@ pub(crate) struct Sequences {
 pub(crate) struct ConsumerConfig {
     pub(crate) deliver_subject: String,
     pub(crate) deliver_policy: String,
+    pub(crate) opt_start_seq: u64,
     pub(crate) replay_policy: String,
     pub(crate) mem_storage: bool,
     pub(crate) num_replicas: u64,

@@ -93,6 +93,13 @@ impl Stream {
     }
 }
 
+impl Cluster {
+    /// Without a leader, a follower responds, and its counters can be stale.
+    pub(crate) const fn is_leaderless(&self) -> bool {
+        !self.name.is_empty() && self.leader.is_empty()
+    }
+}
+
 impl StreamState {
     /// Counts the sequence numbers that no longer have a message.
     pub(crate) const fn removed(&self) -> u64 {

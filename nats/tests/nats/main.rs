@@ -15,6 +15,7 @@ mod discards;
 mod faults;
 mod fixture;
 mod login;
+mod power_loss;
 mod relay;
 mod restarts;
 mod settings;
