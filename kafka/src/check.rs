@@ -17,9 +17,9 @@ use crate::dead_letter::DeadLetterTopic;
 /// Checks the cluster for a worker that has these settings, retains outcomes for `retention`, and publishes its dead
 /// letters to `dead_letters`. `einmal doctor` prints these findings.
 ///
-/// It checks the login, the group's offsets, and the topics with their READ ACLs, retention, replication and dead-letter
-/// topics. It does not join the group, commit, publish or create a topic, so it reports the group's READ ACL and all
-/// WRITE ACLs as unchecked.
+/// It checks the login, the advertised addresses, the group's offsets, and the topics with their READ ACLs, retention,
+/// replication and dead-letter topics. It does not join the group, commit, publish or create a topic, so it reports
+/// the group's READ ACL and all WRITE ACLs as unchecked.
 ///
 /// ```no_run
 /// # async fn example(config: einmal_kafka::KafkaConfig) {

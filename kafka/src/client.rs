@@ -26,10 +26,12 @@
 //! | `auxiliary` | creates the clients that join no group |
 //! | `topic_checks`, `loss_checks` | check the settings and the replicas of topics |
 //! | `access_checks`, `offset_checks` | check the login, the ACLs and the group's offsets |
+//! | `advertised` | checks that an advertised broker can be reached |
 //! | `progress` | reads the offsets of the group that a rebuild replaces |
 //! | `scan` | reads a dead-letter topic without joining the group |
 
 pub(crate) mod access_checks;
+pub(crate) mod advertised;
 pub(crate) mod auxiliary;
 pub(crate) mod commit;
 pub(crate) mod consumer;

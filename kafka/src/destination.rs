@@ -229,6 +229,9 @@ impl KafkaDestination {
             }
             Err(code) => code,
         };
+        if matches!(code, Code::MessageTimedOut | Code::OperationTimedOut) {
+            self.errors.log_advice(&self.topic);
+        }
         Err(self.classify(code, message, producers, generation))
     }
 

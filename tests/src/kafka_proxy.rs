@@ -31,6 +31,11 @@ struct Rules {
     /// The error code for requests for committed offsets.
     offset_fetch_error: Option<i16>,
     hides_broker: bool,
+    /// The host and port to advertise instead of the proxy's.
+    advertised: Option<(String, u16)>,
+    /// The port of a second broker in the metadata.
+    added_broker: Option<u16>,
+    loses_topic_metadata: bool,
     spares_members: bool,
 }
 
@@ -118,6 +123,29 @@ impl KafkaProxy {
     /// rule.
     pub fn hide_broker(&self) {
         self.state.rules.send_replace(Rules { hides_broker: true, ..Rules::default() });
+    }
+
+    /// Advertises the broker at this address. Replaces the previous rule.
+    pub fn advertise(&self, host: &str, port: u16) {
+        self.state
+            .rules
+            .send_replace(Rules { advertised: Some((host.to_owned(), port)), ..Rules::default() });
+    }
+
+    /// Lists a second broker, at this port of the same host, before the real one. Replaces the previous rule.
+    pub fn add_broker(&self, port: u16) {
+        self.state.rules.send_replace(Rules { added_broker: Some(port), ..Rules::default() });
+    }
+
+    /// Also discards the metadata that lists any topic.
+    pub fn lose_topic_metadata(&self) {
+        self.state.rules.send_modify(|rules| rules.loses_topic_metadata = true);
+    }
+
+    /// Returns the number of connections that the proxy has accepted.
+    #[must_use]
+    pub fn connections(&self) -> u64 {
+        self.proxy.accepted()
     }
 
     /// Exempts the connections on which a client has joined its group from the current rule.
@@ -230,30 +258,46 @@ impl KafkaHook {
             *frame = [frame.get(..13)?, &[1], rest].concat();
             self.state.lost.fetch_add(1, Ordering::SeqCst);
         }
+        if api == Api::Metadata as i16 && self.state.rules.borrow().loses_topic_metadata {
+            // The broker is followed by the cluster's ID, the controller's ID and the list of topics.
+            let cluster_id = 14 + 4 + 1 + self.state.broker_host.len() + 4 + 2;
+            if *frame.get(cluster_id + usize::from(*frame.get(cluster_id)?) + 4)? != 1 {
+                return Some(Action::Discard);
+            }
+        }
+        if let Some(port) = self.state.rules.borrow().added_broker.filter(|_| api == Api::Metadata as i16) {
+            // The list's length is stored plus one. The entry has a new ID, and the host of the real broker.
+            let host = frame.get(18..19 + self.state.broker_host.len())?;
+            let list = [&[3, 0, 0, 0, 99], host, &i32::from(port).to_be_bytes(), &[0, 0]].concat();
+            frame.splice(13..14, list);
+        }
         self.forward(api, frame)
     }
 
-    fn forward(&self, api: i16, frame: &mut [u8]) -> Option<Action> {
+    fn forward(&self, api: i16, frame: &mut Vec<u8>) -> Option<Action> {
+        if api_keys(&[Api::Metadata, Api::FindCoordinator]).contains(&api) {
+            self.replace_address(frame)?;
+        }
         let len = u32::try_from(frame.len() - 4).ok()?;
         frame.get_mut(..4)?.copy_from_slice(&len.to_be_bytes());
-        if api_keys(&[Api::Metadata, Api::FindCoordinator]).contains(&api) {
-            self.advertise_proxy(frame);
-        }
         Some(Action::Forward)
     }
 
-    /// Replaces the broker's port with the proxy's. In every version of these responses, the port follows the host name as
-    /// a 32-bit integer.
-    fn advertise_proxy(&self, frame: &mut [u8]) {
-        let address =
-            |port: u16| [self.state.broker_host.as_bytes(), &i32::from(port).to_be_bytes()].concat();
-        let (broker, proxy) = (address(self.state.broker_port), address(self.proxy_port));
-        for start in 0..frame.len() {
-            if let Some(bytes) = frame.get_mut(start..start + broker.len()).filter(|bytes| **bytes == *broker)
-            {
-                bytes.copy_from_slice(&proxy);
-            }
+    /// Replaces the broker's address with the proxy's, or with that of the rule. In every version of these responses, a
+    /// short host name follows the last byte of its length, and precedes the port, which is a 32-bit integer.
+    fn replace_address(&self, frame: &mut Vec<u8>) -> Option<()> {
+        let ProxyState { broker_host, broker_port, rules, .. } = &*self.state;
+        let advertised = rules.borrow().advertised.clone();
+        let (host, port) = advertised.unwrap_or_else(|| (broker_host.clone(), self.proxy_port));
+        let address = |host: &str, port: u16| [host.as_bytes(), &i32::from(port).to_be_bytes()].concat();
+        let broker = address(broker_host, *broker_port);
+        while let Some(start) = frame.windows(broker.len()).position(|bytes| bytes == broker) {
+            let length = frame.get_mut(start.checked_sub(1)?)?;
+            *length =
+                u8::try_from((usize::from(*length) + host.len()).checked_sub(broker_host.len())?).ok()?;
+            frame.splice(start..start + broker.len(), address(&host, port));
         }
+        Some(())
     }
 }
 

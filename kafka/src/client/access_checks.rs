@@ -10,10 +10,11 @@ use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::metadata::Metadata;
 use rdkafka::{Offset, TopicPartitionList};
 
+use crate::client::advertised;
 use crate::client::auxiliary::{self, AuxiliaryConsumer, look_up_topic, take_last_error};
 use crate::client::context::code;
-use crate::client::health::is_refusal;
 use crate::client::health::topics::{is_pattern, matches};
+use crate::client::health::{certificate_advice, is_refusal};
 use crate::client::offset_checks::{self, OFFSETS};
 use crate::client::state::now;
 use crate::client::topic_checks::REQUEST_TIMEOUT;
@@ -80,27 +81,33 @@ pub(crate) fn run(
 }
 
 fn connect(config: &KafkaConfig) -> Result<(AuxiliaryConsumer, Metadata), Finding> {
-    let consumer = auxiliary::consumer(config.probe_settings(), config.tokens.clone())
+    let consumer = auxiliary::consumer_with_statistics(config.probe_settings(), config.tokens.clone())
         .map_err(|error| Finding::failed(CONNECTION, error.to_string(), ""))?;
     let mut cause = String::new();
     for timeout in TRY_SECONDS.map(Duration::from_secs) {
         if let Ok(metadata) = consumer.fetch_metadata(None, timeout) {
-            return Ok((consumer, metadata));
+            let brokers = metadata.brokers().iter();
+            let addresses: Vec<_> =
+                brokers.map(|broker| format!("{}:{}", broker.host(), broker.port())).collect();
+            return advertised::failure(&addresses).map_or(Ok((consumer, metadata)), Err);
         }
-        let Some((code, reason)) = take_last_error(&consumer) else { continue };
+        let last_error = take_last_error(&consumer);
+        // The client closes its bootstrap connection once it knows the brokers, even with this request in flight.
+        if let Some(failure) = advertised::failure(&consumer.context().advertised()) {
+            return Err(failure);
+        }
+        let Some((code, reason)) = last_error else { continue };
         if is_refusal(code, &reason) {
             let found = format!("authentication or the TLS handshake with the broker failed: {reason}");
-            return Err(Finding::failed(
-                CONNECTION,
-                found,
-                "check the credentials, sasl.mechanism and the certificates",
-            ));
+            let advice = certificate_advice(code, &reason).unwrap_or_default();
+            let fix = format!("check the credentials, sasl.mechanism and the certificates{advice}");
+            return Err(Finding::failed(CONNECTION, found, fix));
         }
         cause = format!(": {reason}");
     }
     Err(Finding::unreachable(
         format!("no broker responds{cause}"),
-        "check bootstrap.servers and security.protocol",
+        "check bootstrap.servers, security.protocol and the brokers' advertised.listeners",
     ))
 }
 

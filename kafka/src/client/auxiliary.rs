@@ -5,16 +5,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::log_repeated;
 use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel as Level;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
-use rdkafka::{ClientConfig, ClientContext};
+use rdkafka::{ClientConfig, ClientContext, Statistics};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::context::{LogContext, code};
-use crate::client::health::is_refusal;
 use crate::client::health::topics::is_pattern;
+use crate::client::health::{certificate_advice, is_refusal};
 use crate::client::state::now;
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
@@ -34,11 +35,22 @@ pub(crate) struct AuxiliaryContext {
     tokens: Option<TokenProvider>,
     last_error: Arc<Mutex<Option<(Code, String)>>>,
     is_group_denied: Arc<AtomicBool>,
+    advertised: Arc<Mutex<Vec<String>>>,
 }
 
 impl AuxiliaryContext {
     pub(crate) fn new(tokens: Option<TokenProvider>) -> Self {
-        Self { tokens, last_error: Arc::default(), is_group_denied: Arc::default() }
+        Self {
+            tokens,
+            last_error: Arc::default(),
+            is_group_denied: Arc::default(),
+            advertised: Arc::default(),
+        }
+    }
+
+    /// Returns the addresses that the cluster has advertised to a [`consumer_with_statistics`].
+    pub(crate) fn advertised(&self) -> Vec<String> {
+        self.advertised.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns whether the broker has refused the client's lookup of its group.
@@ -58,10 +70,23 @@ impl ClientContext for AuxiliaryContext {
         LogContext.log(level, facility, line);
     }
 
+    fn stats(&self, statistics: Statistics) {
+        let learned = statistics.brokers.into_values().filter(|broker| broker.source == "learned");
+        let addresses: Vec<_> = learned.map(|broker| broker.nodename).collect();
+        // The client forgets its brokers whenever it returns to the bootstrap servers.
+        if !addresses.is_empty() {
+            *self.advertised.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+        }
+    }
+
     fn error(&self, error: ClientError, reason: &str) {
         let code = code(&error);
         if is_refusal(code, reason) {
             self.tokens.iter().for_each(TokenProvider::refused);
+        }
+        // The consumer may report nothing, because its open connections outlive their certificates.
+        if let Some(advice) = certificate_advice(code, reason) {
+            log_repeated!(warn, reason; reason, "the TLS handshake of an auxiliary Kafka client failed{advice}");
         }
         self.is_group_denied.fetch_or(code == Code::GroupAuthorizationFailed, Ordering::Relaxed);
         if !matches!(code, Code::AllBrokersDown | Code::PartitionEOF) {
@@ -82,7 +107,21 @@ pub(crate) fn consumer(
     mut client: ClientConfig,
     tokens: Option<TokenProvider>,
 ) -> Result<AuxiliaryConsumer, KafkaError> {
-    client.set("allow.auto.create.topics", "false").set("statistics.interval.ms", "0");
+    client.set("statistics.interval.ms", "0");
+    create(client, tokens)
+}
+
+/// Creates a [`consumer`] that records the advertised addresses. Statistics queue up, so it must be short-lived.
+pub(crate) fn consumer_with_statistics(
+    mut client: ClientConfig,
+    tokens: Option<TokenProvider>,
+) -> Result<AuxiliaryConsumer, KafkaError> {
+    client.set("statistics.interval.ms", "300");
+    create(client, tokens)
+}
+
+fn create(mut client: ClientConfig, tokens: Option<TokenProvider>) -> Result<AuxiliaryConsumer, KafkaError> {
+    client.set("allow.auto.create.topics", "false");
     let consumer = client.create_with_context(AuxiliaryContext::new(tokens)).map_err(|error| {
         KafkaError::from_client(KafkaErrorKind::Setup, "the Kafka client could not be created", error)
     })?;

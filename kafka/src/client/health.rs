@@ -20,6 +20,8 @@ use crate::source::TopicPartition;
 const ISSUE_TTL: Duration = Duration::from_secs(60);
 /// The high watermark in a fetch response with an error. Before any response, it is -1001.
 const REFUSED_FETCH: i64 = -1;
+/// A sentence to append to the description of a broker that can't be reached.
+pub(crate) const ADDRESS_ADVICE: &str = ". Check that this host can reach the addresses in bootstrap.servers and in the brokers' advertised.listeners";
 
 /// All health issues that a consumer's poll thread reports.
 pub(crate) const ISSUES: [IssueKind; 10] = [
@@ -51,6 +53,13 @@ pub(crate) fn await_broker(health: &HealthCell) {
 pub(crate) fn is_refusal(code: Code, reason: &str) -> bool {
     matches!(code, Code::Authentication | Code::SSL | Code::SaslAuthenticationFailed)
         || reason.contains("SSL alert number")
+}
+
+/// Returns a sentence to append to the description of an error, if a certificate may have caused that error.
+pub(crate) fn certificate_advice(code: Code, reason: &str) -> Option<&'static str> {
+    let may_be_certificate = reason.contains("certificate") || reason.contains("SSL alert number");
+    (is_refusal(code, reason) && may_be_certificate)
+        .then_some(". Certificates are read at startup, so restart the service after renewing one")
 }
 
 /// Tracks the client's non-fatal errors, after which it retries by itself.
@@ -115,10 +124,12 @@ impl ClientHealth {
         if is_refusal(code, reason) {
             // This issue stays until a request succeeds, because a wrong password does not fix itself and the client
             // repeats the error only occasionally.
-            let message =
-                format!("authentication or the TLS handshake with the broker failed ({code}): {reason}");
+            let advice = certificate_advice(code, reason).unwrap_or_default();
+            let message = format!(
+                "authentication or the TLS handshake with the broker failed ({code}): {reason}{advice}"
+            );
             log_repeated!(error, reason;
-                %code, reason, "authentication or the TLS handshake with the broker failed");
+                %code, reason, "authentication or the TLS handshake with the broker failed{advice}");
             self.has_connection_issue = true;
             self.health.issue(IssueKind::KafkaSecurity).fail_readiness(message);
             return self.stop_awaiting_broker();
@@ -145,7 +156,7 @@ impl ClientHealth {
         };
         self.health
             .issue(IssueKind::KafkaClient)
-            .fail_readiness(format!("the Kafka client reports {code}: {reason}{cause}"));
+            .fail_readiness(format!("the Kafka client reports {code}: {reason}{cause}{advice}"));
     }
 
     /// Records an error that a poll returned, unless the callback has just reported it.
@@ -278,6 +289,7 @@ fn unreadable_cause(code: Code, reason: &str) -> Option<String> {
 /// Returns how to fix the error, as a sentence to append to its description.
 const fn advice(code: Code) -> &'static str {
     match code {
+        Code::AllBrokersDown => ADDRESS_ADVICE,
         Code::AutoOffsetReset => {
             ". The group has no valid offset there, and auto.offset.reset is error: stop its members, set an offset, and \
              start them again"

@@ -44,7 +44,9 @@ pub(crate) fn run(
     timeout: Duration,
     responses: &Sender<Command>,
 ) {
-    let fetch = |topic: Option<&str>| consumer.fetch_metadata(topic, timeout).ok();
+    // A bootstrap server, which has no ID, responds even if no advertised broker can be reached.
+    let is_from_broker = |metadata: &Metadata| metadata.orig_broker_id() >= 0;
+    let fetch = |topic: Option<&str>| consumer.fetch_metadata(topic, timeout).ok().filter(is_from_broker);
     while let Ok(MetadataRequest { check_connection, existing_topic, missing }) = metadata_requests.recv() {
         let mut is_reachable = !check_connection || fetch(existing_topic.as_deref()).is_some();
         let mut found_topics = Vec::new();

@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use einmal::__private::log_repeated;
 use einmal::relay::Outgoing;
 use rdkafka::client::OAuthToken;
 use rdkafka::config::RDKafkaLogLevel as Level;
@@ -12,7 +13,7 @@ use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext};
 
 use crate::client::context::{LogContext, code};
-use crate::client::health::is_refusal;
+use crate::client::health::{ADDRESS_ADVICE, certificate_advice, is_refusal};
 use crate::client::producer::{COMPRESSION_HINT, compaction_hint, is_compression_refused, size_setting};
 use crate::token::{self, TokenProvider};
 
@@ -28,6 +29,8 @@ pub(super) struct ProducerErrors {
 #[derive(Default)]
 struct ErrorState {
     last: Option<String>,
+    /// The advice for the last error. It is only logged, because messages store their error's text.
+    advice: Option<&'static str>,
     /// Whether the last error was a failed authentication or TLS handshake.
     is_refused: bool,
     /// Why the last producer was closed. This is reported for the records that it discarded.
@@ -54,6 +57,8 @@ impl ClientContext for ProducerErrors {
             return;
         }
         state.is_refused = is_refusal(code, reason);
+        let is_unreachable = matches!(code, Code::BrokerTransportFailure | Code::Resolve);
+        state.advice = certificate_advice(code, reason).or(is_unreachable.then_some(ADDRESS_ADVICE));
         state.last = Some(match code {
             _ if state.is_refused => {
                 self.tokens.iter().for_each(TokenProvider::refused);
@@ -94,6 +99,15 @@ impl ProducerErrors {
 
     pub(super) fn set_closed_reason(&self, reason: String) {
         self.state().closed_reason = Some(reason);
+    }
+
+    /// Logs the advice for the last error, if there is any.
+    pub(super) fn log_advice(&self, topic: &str) {
+        let state = self.state();
+        if let (Some(reason), Some(advice)) = (&state.last, state.advice) {
+            log_repeated!(warn, format_args!("{topic}{advice}");
+                topic, reason, "the producer of a destination can't connect{advice}");
+        }
     }
 
     /// Describes an error that was not caused by the record itself.

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::{Context, Failure, MemoryStore, Password, Tls};
-use einmal_kafka::{DeadLetterTopic, KafkaWorker};
+use einmal_kafka::{DeadLetterTopic, KafkaDestination, KafkaWorker};
 use einmal_services::{Service, address_or_skip, skip};
+use einmal_tests::broker_support::relay::{TestRelay, message, single_attempt};
 use einmal_tests::kafka::{Topic, until};
 use einmal_tests::kafka_broker::DedicatedBroker;
 use einmal_tests::kafka_secure::SecureListeners;
@@ -16,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::capture::capture_logs;
 
 const HANDSHAKE_ERROR: &str = "handshake with the broker failed";
+const RESTART_ADVICE: &str = "Certificates are read at startup, so restart";
 
 async fn broker(test: &str, secure: &SecureListeners) -> Option<DedicatedBroker> {
     address_or_skip(Service::Kafka, test)?;
@@ -51,12 +53,13 @@ async fn assert_consumes(broker: &DedicatedBroker, name: &str, settings: impl Fn
 }
 
 /// Asserts that the worker stays live, runs no handler, and fails readiness with a reason that contains `expected_reason`.
+/// Returns that reason.
 async fn assert_refused(
     broker: &DedicatedBroker,
     name: &str,
     expected_reason: &str,
     settings: impl FnOnce(&mut ClientConfig),
-) {
+) -> String {
     let topic = topic(broker, name).await;
     let (worker, runs) = member(&topic, settings);
     let reason = worker.until_not_ready(expected_reason).await.unwrap();
@@ -66,6 +69,26 @@ async fn assert_refused(
     assert!(runs.once().unwrap().is_empty());
     worker.stop().await.unwrap();
     assert_eq!(topic.committed().unwrap(), [0]);
+    reason
+}
+
+/// Asserts that the check and a destination's log advise a restart, and that the error that an outbox stores does not.
+async fn assert_other_clients_advise_a_restart(broker: &DedicatedBroker, secure: &SecureListeners) {
+    let topic = topic(broker, "renewed").await;
+    let mut client = topic.member();
+    secure.over_tls(&mut client);
+    secure.trusting(&mut client, "stranger");
+    let config = topic.config(client.clone()).build().unwrap();
+    let findings = einmal_kafka::check(&config, Duration::ZERO, None).await;
+    assert!(findings[0].is_failure() && findings[0].to_string().contains(RESTART_ADVICE), "{findings:?}");
+    assert_ne!(capture_logs().count(&["WARN", "an auxiliary Kafka client", RESTART_ADVICE]), 0);
+
+    let destination = KafkaDestination::builder(client, &topic.name).policy(single_attempt());
+    let relay = TestRelay::start(destination.build().unwrap());
+    relay.send([message()]).await;
+    let error = relay.until_health_issue(HANDSHAKE_ERROR).await;
+    assert!(!error.contains(RESTART_ADVICE), "{error}");
+    assert_ne!(capture_logs().count(&["WARN", &topic.name, RESTART_ADVICE]), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -96,17 +119,20 @@ async fn certificates_are_checked_on_both_sides() {
     }
 
     let untrusted = "certificate verify failed";
-    assert_refused(&broker, "untrusted-broker", untrusted, |client| {
+    let reason = assert_refused(&broker, "untrusted-broker", untrusted, |client| {
         secure.over_tls(client);
         secure.trusting(client, "stranger");
     })
     .await;
+    assert!(reason.contains(RESTART_ADVICE), "{reason}");
     assert_refused(&broker, "no-certificate", HANDSHAKE_ERROR, |client| secure.over_mutual_tls(client)).await;
-    assert_refused(&broker, "untrusted-client", HANDSHAKE_ERROR, |client| {
+    let reason = assert_refused(&broker, "untrusted-client", HANDSHAKE_ERROR, |client| {
         secure.over_mutual_tls(client);
         secure.as_client(client, "stranger-client");
     })
     .await;
+    assert!(reason.contains(RESTART_ADVICE), "{reason}");
+    assert_other_clients_advise_a_restart(&broker, &secure).await;
     // A plaintext client on a TLS listener gets no specific error, so it can only suggest the likely cause.
     assert_refused(&broker, "no-tls", "a wrong security.protocol", |client| {
         let mut tls_client = client.clone();
@@ -114,7 +140,7 @@ async fn certificates_are_checked_on_both_sides() {
         client.set("bootstrap.servers", tls_client.get("bootstrap.servers").unwrap());
     })
     .await;
-    assert!(!logs.lines(&["ERROR", HANDSHAKE_ERROR, untrusted]).is_empty());
+    assert!(!logs.lines(&["ERROR", HANDSHAKE_ERROR, untrusted, RESTART_ADVICE]).is_empty());
     assert_eq!(logs.lines(&["BEGIN", "KEY"]), Vec::<String>::new());
 }
 
@@ -129,11 +155,12 @@ async fn passwords_are_verified_and_never_logged() {
     assert_consumes(&broker, "plain", |client| secure.over_sasl(client, "PLAIN")).await;
     let wrong = format!("wrong-{}", secure.password());
     for mechanism in ["SCRAM-SHA-512", "PLAIN"] {
-        assert_refused(&broker, &format!("wrong-{mechanism}"), HANDSHAKE_ERROR, |client| {
+        let reason = assert_refused(&broker, &format!("wrong-{mechanism}"), HANDSHAKE_ERROR, |client| {
             secure.over_sasl(client, mechanism);
             client.set("sasl.password", &wrong);
         })
         .await;
+        assert!(!reason.contains(RESTART_ADVICE), "{reason}");
     }
     assert_refused(&broker, "untrusted", "certificate verify failed", |client| {
         secure.over_sasl(client, "SCRAM-SHA-512");

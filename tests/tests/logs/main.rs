@@ -16,6 +16,7 @@ mod amqp_setups;
 mod capture;
 #[cfg(feature = "amqp-tls")]
 mod certificate_files;
+mod kafka_advertised;
 mod kafka_lost_offsets;
 #[cfg(feature = "secure")]
 mod kafka_secure;
