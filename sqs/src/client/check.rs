@@ -56,7 +56,7 @@ pub async fn check(
             }
             ErrorKind::NoQueue => vec![connected, Finding::failed("queue", error.message, "")],
             ErrorKind::Denied => vec![connected, Finding::failed("permissions", error.message, "")],
-            _ => vec![Finding::failed("connection", error.message, "")],
+            _ => vec![Finding::failed("connection", error.diagnosis(), "")],
         },
     }
 }

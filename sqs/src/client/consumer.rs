@@ -69,7 +69,7 @@ impl Consumer {
 /// A worker waits even for a missing queue or permission, because both take time to propagate in AWS.
 impl From<SqsError> for PullError {
     fn from(error: SqsError) -> Self {
-        Self::unavailable(error.message)
+        Self::unavailable(error.diagnosis())
     }
 }
 
@@ -86,7 +86,7 @@ impl PullClient for Consumer {
     async fn subscribe(&self) -> Result<Subscription, PullError> {
         let attributes = match self.config.queue.attributes().await {
             Err(error) if self.worker.is_none() && error.kind != ErrorKind::Unavailable => {
-                return Err(PullError::fatal(error.message));
+                return Err(PullError::fatal(error.diagnosis()));
             }
             read => read?,
         };

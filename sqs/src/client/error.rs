@@ -7,6 +7,7 @@ use einmal::ErrorChain;
 
 /// The SDK's clients have no response timeout by default.
 const TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_CLIENT: &str = "check the credentials, region and endpoint";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ErrorKind {
@@ -14,6 +15,8 @@ pub(crate) enum ErrorKind {
     Unavailable,
     /// The client's credentials, region or endpoint are wrong.
     Misconfigured,
+    /// The session token of temporary credentials has expired.
+    ExpiredToken,
     Denied,
     NoQueue,
     /// The queue does not accept this particular message.
@@ -83,9 +86,23 @@ impl SqsError {
             "" if cause.contains("SSO token") => {
                 (ErrorKind::Misconfigured, format!("{cause}; run `aws sso login`"))
             }
-            _ => (ErrorKind::Misconfigured, format!("{cause}; check the credentials, region and endpoint")),
+            _ if code.starts_with("ExpiredToken") => {
+                (ErrorKind::ExpiredToken, format!("{cause}; {CHECK_CLIENT}"))
+            }
+            _ => (ErrorKind::Misconfigured, format!("{cause}; {CHECK_CLIENT}")),
         };
         Self { kind, message: format!("{action} failed on the queue {queue:?}: {explanation}") }
+    }
+
+    /// Returns the text for logs, health and checks. It can have more advice than `message`, which dead letters store.
+    pub(crate) fn diagnosis(&self) -> String {
+        match self.message.strip_suffix(CHECK_CLIENT) {
+            Some(cause) if self.kind == ErrorKind::ExpiredToken => format!(
+                "{cause}a token in a profile file or a variable is read only once, so restart the service after renewing \
+                 it, or set credential_process in the profile"
+            ),
+            _ => self.message.clone(),
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_sqs::types::QueueAttributeName;
+use einmal::__private::{escaped, log_repeated};
 use einmal::InvalidSetting;
 use serde_json::Value;
 
@@ -64,7 +65,17 @@ impl Queue {
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
         let request = Box::pin(request);
-        async move { request.await.map_err(|error| SqsError::from_sdk(action, &self.name, &error)) }
+        async move {
+            let error = match request.await {
+                Ok(output) => return Ok(output),
+                Err(error) => SqsError::from_sdk(action, &self.name, &error),
+            };
+            // The errors of a destination can be stored, so they don't carry this advice.
+            if error.kind == ErrorKind::ExpiredToken {
+                log_repeated!(warn, error; "{}", escaped(&error.diagnosis()));
+            }
+            Err(error)
+        }
     }
 
     pub(super) async fn url(&self) -> Result<&str, SqsError> {

@@ -7,10 +7,12 @@ use einmal::Policy;
 use einmal::check::Severity;
 use einmal_services::proxy::Proxy;
 use einmal_services::sqs::{Queue, client};
-use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsWorker, check};
+use einmal_sqs::{DeadLetterQueue, SqsConfig, SqsDestination, SqsWorker, check};
+use einmal_test_support::logs::Logs;
 use einmal_tests::running::{Running, Runs};
 
 use crate::gateway::{Fault, Gateway};
+use crate::support::relay::{TestRelay, message};
 use crate::support::{sleeping, slow_until};
 use crate::{SECOND, builder, config, new_queue, publish, start, until_empty};
 
@@ -100,6 +102,35 @@ async fn worker_names_a_missing_queue_or_permission_and_recovers() {
     gateway.clear_faults();
     until_empty(&queue).await;
     assert_eq!(running.stop().await.unwrap().ran_ok, 1);
+}
+
+#[tokio::test]
+async fn expired_token_is_explained_everywhere_but_in_the_error_that_an_outbox_stores() {
+    let logs = Logs::warnings();
+    let Some(queue) = new_queue(false).await else { return };
+    let gateway = Gateway::start(&queue).await;
+    for operation in ["GetQueueAttributes", "SendMessage"] {
+        gateway.inject(operation, Fault::Refuse(403, "ExpiredToken"));
+    }
+    let is_explained = |text: &str| {
+        text.contains("only once")
+            && text.contains("credential_process")
+            && !text.contains("check the credentials")
+    };
+    let findings = check(&config(&gateway.endpoint, &queue), &Policy::default(), None).await;
+    assert!(findings[0].severity == Severity::Failed && is_explained(&findings[0].found), "{findings:?}");
+    let running = start_by_url(&gateway, &queue);
+    let reason = running.until_not_ready("ExpiredToken").await.unwrap();
+    assert!(is_explained(&reason), "{reason}");
+    running.abandon().await;
+
+    let relay =
+        TestRelay::start(SqsDestination::queue(client(&gateway.endpoint), &queue.url).build().unwrap());
+    relay.send([message()]).await;
+    let error =
+        relay.until_health_issue("ExpiredToken: refused; check the credentials, region and endpoint").await;
+    assert!(!error.contains("credential_process"), "{error}");
+    assert_eq!(logs.count(&["SendMessage", &queue.name, "credential_process"]), 1);
 }
 
 #[tokio::test]
