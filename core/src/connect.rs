@@ -3,6 +3,7 @@
 #[doc(hidden)]
 pub mod address;
 mod any_address;
+pub(crate) mod certificate_advice;
 #[doc(hidden)]
 pub mod environment;
 mod password;

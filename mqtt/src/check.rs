@@ -37,7 +37,10 @@ const SENT_ONLINE: &str = "einmal doctor: online";
 pub async fn check(config: &MqttConfig, probe_topic: Option<&str>) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Err(error) = Box::pin(check_broker(config, probe_topic, &mut findings)).await {
-        findings.push(connection_failure(&error));
+        findings.push(match error.certificate_problem(&config.connection) {
+            Some(problem) => Finding::failed(CONNECTION, problem, ""),
+            None => connection_failure(&error),
+        });
     }
     let mut findings = with_skipped(findings, &[SESSION, OFFLINE, SUBSCRIPTION, DROPPED]);
     findings.extend([

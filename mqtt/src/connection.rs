@@ -3,6 +3,7 @@
 use std::net::Ipv6Addr;
 use std::{fmt, io};
 
+use einmal::__private::CertificateAdvice;
 use einmal::connect::__private::connect_to_any;
 use einmal::connect::{address, unquoted};
 use einmal::options::SystemClock;
@@ -83,6 +84,10 @@ impl MqttConnection {
     fn server(&self) -> Result<(&str, u16), InvalidSetting> {
         let (host, port) = self.server.as_ref().map_err(Clone::clone)?;
         Ok((host, port.unwrap_or(if self.tls.is_some() { 8883 } else { 1883 })))
+    }
+
+    pub(crate) fn certificate_advice(&self) -> CertificateAdvice {
+        CertificateAdvice::new(self.tls.as_ref().unwrap_or(&Tls::default()))
     }
 
     /// Validates the settings, and loads the certificates.

@@ -46,6 +46,18 @@ pub(crate) enum Error {
     Packet(#[from] mqttbytes::Error),
 }
 
+impl Error {
+    /// Describes a certificate error, without the guesses of [`Handshake`](Self::Handshake). `Display` has those,
+    /// because a destination's error is stored.
+    pub(crate) fn certificate_problem(&self, connection: &MqttConnection) -> Option<String> {
+        let advice = connection.certificate_advice().for_error(self)?;
+        Some(match self {
+            Self::Handshake(cause) => format!("{cause}; {advice}"),
+            error => format!("{error}; {advice}"),
+        })
+    }
+}
+
 const fn advice(code: ConnectReturnCode) -> &'static str {
     match code {
         ConnectReturnCode::BadUserNamePassword | ConnectReturnCode::NotAuthorized => {

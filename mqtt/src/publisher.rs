@@ -17,6 +17,7 @@ pub(crate) type Request = (Publish, Reply);
 pub(crate) async fn run(connection: MqttConnection, session: Session, mut requests: mpsc::Receiver<Request>) {
     let mut in_flight = VecDeque::new();
     let Err(error) = publish(&connection, &session, &mut requests, &mut in_flight).await else { return };
+    connection.certificate_advice().log(&connection.address(), &error);
     let problem = format!("can't publish to the MQTT broker {}: {error}", connection.address());
     requests.close();
     if let Error::Disconnected(

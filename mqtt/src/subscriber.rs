@@ -91,7 +91,8 @@ impl<'a> Subscriber<'a> {
                 continue;
             }
             let issue = self.health.issue(IssueKind::MqttBroker);
-            let problem = format!("no subscription at the MQTT broker {}: {error}", connection.address());
+            let cause = error.certificate_problem(connection).unwrap_or_else(|| error.to_string());
+            let problem = format!("no subscription at the MQTT broker {}: {cause}", connection.address());
             if !issue.is_reported() || problem != last_problem {
                 tracing::warn!(client_id = session.client_id, "{problem}; reconnecting");
             }

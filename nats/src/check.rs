@@ -76,11 +76,12 @@ pub async fn check(
         let mut checks = Checks { session: &session, config, policy, findings: &mut findings };
         checks.before_start(dead_letters.as_deref()).await
     };
-    match Box::pin(checks).await {
-        Ok(()) => {}
-        Err(Error::Unavailable(message)) => findings.push(Finding::unreachable(message, "")),
-        Err(error @ Error::Denied(_)) => findings.push(Finding::failed(PERMISSIONS, error.to_string(), "")),
-        Err(error) => findings.push(Finding::failed("connection", error.to_string(), "")),
+    if let Err(error) = Box::pin(checks).await {
+        findings.push(match (config.connection.certificate_advice().for_error(&error), error) {
+            (None, Error::Unavailable(message)) => Finding::unreachable(message, ""),
+            (_, error @ Error::Denied(_)) => Finding::failed(PERMISSIONS, error.to_string(), ""),
+            (advice, error) => Finding::failed("connection", error.to_string(), advice.unwrap_or_default()),
+        });
     }
     findings
 }

@@ -77,6 +77,12 @@ impl Connector {
         Ok(Arc::clone(current.insert(session)))
     }
 
+    /// Like [`session`](Self::session), but logs the cause of a certificate error, because the error can be stored.
+    pub(crate) async fn publishing_session(&self) -> Result<Arc<Session>> {
+        let session = self.session().await;
+        session.inspect_err(|error| self.settings.certificate_advice().log(&self.settings.address(), error))
+    }
+
     pub(crate) async fn close(&self) {
         *self.current.lock().await = None;
     }

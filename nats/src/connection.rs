@@ -4,7 +4,7 @@ use std::fmt;
 
 use async_nats::rustls::{ClientConfig, RootCertStore};
 use async_nats::{ConnectOptions, ServerAddr};
-use einmal::__private::RenewingTls;
+use einmal::__private::{CertificateAdvice, RenewingTls};
 use einmal::connect::rustls_config::{UnusableRoot, client_config, client_config_with_roots, root_store};
 use einmal::connect::{address, unquoted};
 use einmal::{InvalidSetting, Password, Tls};
@@ -110,6 +110,10 @@ impl NatsConnection {
 
     pub(crate) fn servers(&self) -> &[ServerAddr] {
         self.servers.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn certificate_advice(&self) -> CertificateAdvice {
+        CertificateAdvice::new(self.tls.as_ref().unwrap_or(&Tls::default()))
     }
 
     /// Validates the settings, and loads the certificates.

@@ -74,7 +74,9 @@ impl DeadLetters for Publisher {
             append(&mut headers, name, value.as_bytes());
         }
         let message = (headers, delivery.payload().cloned().unwrap_or_default());
-        let sent = async { self.connector.session().await?.publish(&self.subject, message, TIMEOUT).await };
+        let sent = async {
+            self.connector.publishing_session().await?.publish(&self.subject, message, TIMEOUT).await
+        };
         sent.await.map_err(|error| match error {
             Error::TooLarge => DeadLetterError::too_large(error.to_string()),
             _ => DeadLetterError::new(format!("to the subject {:?}: {error}", self.subject)),

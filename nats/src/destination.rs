@@ -81,7 +81,7 @@ impl Destination for NatsDestination {
         let invalid = "a NATS header needs an ASCII name without spaces or `:`, and one line of UTF-8; \
             `Nats-` is reserved for the names of the server's own headers";
         let headers = headers(message).ok_or_else(|| Undelivered::rejected(invalid))?;
-        let session = self.connector.session().await.map_err(Undelivered::down)?;
+        let session = self.connector.publishing_session().await.map_err(Undelivered::down)?;
         // Stop before the relay does, so that the error names the cause.
         let timeout = self.policy.time_limit.mul_f32(0.9);
         let payload = message.payload().cloned().unwrap_or_default();

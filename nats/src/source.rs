@@ -257,9 +257,12 @@ impl PullClient for Source {
         let dead_letters = self.dead_letters.as_deref();
         let has_subscribed = self.state().generation > 0;
         let refusal_is_fatal = config.fails_on_refusal && !has_subscribed;
-        let session = self.connector.session().await.map_err(|error| match error {
-            Error::Refused(_) if refusal_is_fatal => PullError::fatal(error.to_string()),
-            error => error.into(),
+        let session = self.connector.session().await.map_err(|error| {
+            let problem = config.connection.certificate_advice().explain(&error);
+            match error {
+                Error::Refused(_) if refusal_is_fatal => PullError::fatal(problem),
+                _ => PullError::unavailable(problem),
+            }
         })?;
         if config.declares {
             session.declare(config, dead_letters, has_subscribed, &self.deployment).await?;

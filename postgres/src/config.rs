@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use einmal::__private::CertificateAdvice;
 use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password, Tls};
 use tokio_postgres::config::TargetSessionAttrs;
@@ -53,6 +54,7 @@ pub struct PostgresConfig {
     pub(crate) allow_read_only: bool,
     /// Set if the address requires TLS.
     pub(crate) verified_tls: Option<VerifiedTls>,
+    pub(crate) certificate_advice: CertificateAdvice,
     pub(crate) plain_text: Option<PlainText>,
     pub(crate) password: Option<Password>,
     /// Applies if `password` is not set.
@@ -333,6 +335,7 @@ impl PostgresConfigBuilder {
             server.user(user);
         }
         self.password.iter().try_for_each(Password::check)?;
+        let certificate_advice = CertificateAdvice::new(&tls);
         let verified_tls = VerifiedTls::new(&server, tls, skip_hostname_check)?;
         check_name("schema", &self.names.schema)?;
         if !self.names.prefix.is_empty() {
@@ -380,6 +383,7 @@ impl PostgresConfigBuilder {
             pooler,
             allow_read_only: self.allow_read_only,
             verified_tls,
+            certificate_advice,
             plain_text,
             password: self.password,
             pool_password: self.pool_password.filter(|_| has_pools_user),

@@ -82,6 +82,7 @@ impl Connections {
             has_connected: Arc::default(),
             current_server: current_server.clone(),
             limit_remedy: connection_limit_remedy(config).into(),
+            certificate_advice: config.certificate_advice,
         };
         // Handlers' connections get no extra options, because those would hide the user's own settings.
         let mut store_server = config.server.clone();

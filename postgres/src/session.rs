@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use deadpool::managed::{self, Metrics, RecycleError, RecycleResult};
 use deadpool_postgres::ClientWrapper;
+use einmal::__private::CertificateAdvice;
 use einmal::{Password, StoreError};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -52,10 +53,17 @@ pub(crate) struct ConnectContext {
     pub(crate) current_server: CurrentServer,
     /// What to do if the server has too many connections.
     pub(crate) limit_remedy: Arc<str>,
+    pub(crate) certificate_advice: CertificateAdvice,
 }
 
 impl ConnectContext {
     fn refused(&self, error: Error) -> CallError {
+        let cause = error_chain(&error);
+        if let Some(advice) = self.certificate_advice.for_error(&cause) {
+            // An outage counts as no attempt, so no dead letter stores this text.
+            let failure = CallError::unavailable(format!("PostgreSQL can't be reached: {cause}; {advice}"));
+            return CallError { error: failure.error.without_advice(), source: Some(error), ..failure };
+        }
         let is_at_limit = error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS);
         let failure = connect_error(error, self.has_connected.load(Ordering::Relaxed));
         if !is_at_limit {

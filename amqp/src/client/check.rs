@@ -93,7 +93,12 @@ async fn examine(
     let broker = Broker::new(config);
     let connection = match broker.connect("checking").await {
         Ok(connection) => connection,
-        Err(error) => return vec![broker_failure(&error)],
+        Err(error) => {
+            return vec![match config.tls.advice.for_error(&error) {
+                Some(advice) => Finding::failed("connection", error.to_string(), advice),
+                None => broker_failure(&error),
+            }];
+        }
     };
     let findings = vec![Finding::passed("connection", "the broker accepts the login")];
     let mut checker = Checker { broker: &broker, connection: &connection, config, findings };

@@ -198,6 +198,12 @@ impl Broker {
         })
     }
 
+    /// Logs the cause of a certificate error, for a caller whose error can be stored.
+    pub(crate) fn log_certificate_advice(&self, error: &BrokerError) {
+        let BrokerInner { address, tls, .. } = &*self.0;
+        tls.advice.log(&address.shown(address.nodes()), error);
+    }
+
     fn last_node(&self) -> MutexGuard<'_, Option<usize>> {
         self.0.last_node.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -288,6 +288,7 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
                 Ok(0) => {}
             }
         }
+        let cause = state.config.tls.advice.explain(&cause);
         log_repeated!(warn, format_args!("{} {cause}", state.config.queue());
             queue = state.config.queue(), error = %cause, ?wait, "not consuming the queue; reconnecting");
         state

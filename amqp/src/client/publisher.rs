@@ -195,8 +195,10 @@ impl Publisher {
                 return Err(BrokerError::Other(reason.clone()));
             }
             let connection = self.broker.connect("publishing").await;
-            let connection = connection
-                .inspect_err(|reason| state.failure = Some((Instant::now(), reason.to_string())))?;
+            let connection = connection.inspect_err(|reason| {
+                self.broker.log_certificate_advice(reason);
+                state.failure = Some((Instant::now(), reason.to_string()));
+            })?;
             self.frame_max.store(connection.configuration().frame_max(), Ordering::Relaxed);
             let health = self.health.get().cloned().unwrap_or_default();
             let blocked_reason = Arc::default();

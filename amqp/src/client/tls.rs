@@ -3,6 +3,7 @@
 
 use std::io;
 
+use einmal::__private::CertificateAdvice;
 use einmal::{InvalidSetting, Tls};
 use futures_util::{AsyncRead, AsyncWrite};
 use lapin::tcp::AsyncTcpStream;
@@ -11,6 +12,7 @@ use lapin::tcp::AsyncTcpStream;
 /// and the program's crypto provider as they are at that time.
 #[derive(Clone)]
 pub(crate) struct Certificates {
+    pub(crate) advice: CertificateAdvice,
     #[cfg(feature = "tls")]
     tls: einmal::__private::RenewingTls<Tls>,
 }
@@ -26,6 +28,7 @@ impl Certificates {
         }
         tls.check((!encrypted).then_some("the address is not amqps"))?;
         Ok(Self {
+            advice: CertificateAdvice::new(tls),
             #[cfg(feature = "tls")]
             tls: einmal::__private::RenewingTls::new(tls.clone(), tls.clone(), |tls| {
                 match client_config(tls) {

@@ -60,6 +60,10 @@ impl Pem {
         Ok(Self::from_file(name, path.as_ref(), &read_file((name, path))?))
     }
 
+    pub(super) const fn has_file(&self) -> bool {
+        self.file.is_some()
+    }
+
     pub(super) fn text(&self) -> &str {
         &self.text
     }

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::__private::format_utc;
+use einmal::__private::{CertificateAdvice, format_utc};
 use einmal::ErrorChain;
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use einmal::{Backoff, Clock};
@@ -71,6 +71,7 @@ const GONE_PROBE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 pub struct WebhookDestination {
     to: Target,
     transport: Transport,
+    certificate_advice: CertificateAdvice,
     policy: DeliveryPolicy,
     clock: Arc<dyn Clock>,
 }
@@ -277,6 +278,7 @@ impl WebhookDestination {
                 return Err(failure(FailureKind::Refused, format!("refusing to call {url}: {reason}")));
             }
             Some(Err(SendError::Unreachable(reason))) => {
+                self.certificate_advice.log(url, &reason);
                 return Err(failure(FailureKind::Unavailable, format!("cannot reach {url}: {reason}")));
             }
             None => return Err(failure(FailureKind::Unavailable, format!("{url} did not respond in time"))),

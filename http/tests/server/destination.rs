@@ -412,6 +412,44 @@ async fn https_requires_a_trusted_certificate_for_the_host() {
     assert_eq!(mock.requests(), 1);
 }
 
+#[tokio::test]
+async fn certificate_error_is_logged_once_with_the_need_for_a_restart_and_its_stored_text_has_no_advice() {
+    let [ours, stale] = [(); 2].map(|()| einmal_services::certificates::Certificates::new().unwrap());
+    let [root, certificate, key] = ours.server_files();
+    #[allow(deprecated, reason = "the client uses ring too")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(root).unwrap()).unwrap();
+    let clients =
+        rustls::server::WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let server =
+        rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+    let server = server.with_client_cert_verifier(clients.build().unwrap()).with_single_cert(
+        vec![CertificateDer::from_pem_file(certificate).unwrap()],
+        PrivateKeyDer::from_pem_file(key).unwrap(),
+    );
+    let mock = Mock::bind("127.0.0.1:0", Some(Arc::new(server.unwrap()).into())).await;
+    let logs = Logs::default();
+    let _logging = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    let read = |path| std::fs::read_to_string(path).unwrap();
+
+    for (roots, identity, cause) in
+        [(&stale, &ours, "the trusted roots"), (&ours, &stale, "whose issuer it trusts")]
+    {
+        let [root, ..] = roots.client_files();
+        let [_, certificate, key] = identity.client_files();
+        let tls = Tls::default().trust_only(read(root)).identity(read(certificate), read(key));
+        let endpoint = Endpoint::new(format!("https://{}/private", mock.address), [SECRET]).unwrap();
+        let destination = WebhookDestination::to(endpoint).tls(tls).build().unwrap();
+        for _ in 0..3 {
+            let error = deliver(&destination, message_with("200")).await.unwrap_err().to_string();
+            assert!(!error.contains(cause) && !error.contains("restart"), "{error}");
+        }
+        assert_eq!(logs.count(&[cause, "needs a restart"]), 1, "{}", logs.text());
+    }
+    assert_eq!(logs.count(&["private"]), 0);
+}
+
 /// The receiver knows only the second secret, and forwards each event to its own outbox.
 #[tokio::test]
 async fn einmal_receiver_deduplicates_deliveries_and_forwards_them() {

@@ -2,17 +2,19 @@
 
 use std::process::Command;
 
-use einmal::MemoryStore;
 use einmal::check::Severity::{Failed, Passed, Unchecked};
+use einmal::{MemoryStore, Tls};
 use einmal_app::Mqtt;
-use einmal_mqtt::MqttConnection;
+use einmal_mqtt::{MqttConnection, MqttDestination};
 use einmal_services::certificates::{Certificates, Renewal};
 use einmal_services::free_port;
+use einmal_test_support::logs::Logs;
 use einmal_tests::kafka_secure::SecureListeners;
 use einmal_tests::running::Running;
 
 use crate::doctor::assert_findings;
 use crate::fixture::{Handled, builder, config, reading, send, server, start, until_cleared};
+use crate::relay::{TestRelay, message};
 
 fn connection(variables: &[(&str, &str)]) -> MqttConnection {
     Mqtt::from_vars(variables.iter().copied()).unwrap().connection()
@@ -111,4 +113,73 @@ async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
         send(&server, id..id + 1);
         handled.assert_becomes(&gateway, 0..=id).await;
     }
+}
+
+#[tokio::test]
+async fn certificate_error_names_its_cause_and_needs_a_restart_only_for_pem_text() {
+    let [ours, stale] = [(); 2].map(|()| Certificates::new().unwrap());
+    let port = free_port().unwrap();
+    let [root, certificate, key] = ours.server_files();
+    let settings = format!(
+        "listener {port} 127.0.0.1\ncafile {root}\ncertfile {certificate}\nkeyfile {key}\nrequire_certificate true"
+    );
+    let Some(_server) = server(&settings) else { return };
+    let url = format!("mqtts://127.0.0.1:{port}");
+    let logs = Logs::default();
+    let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    let read = |path| std::fs::read_to_string(path).unwrap();
+
+    for (roots, identity, cause) in
+        [(&stale, &ours, "the trusted roots"), (&ours, &stale, "whose issuer it trusts")]
+    {
+        let [root, ..] = roots.client_files();
+        let [_, certificate, key] = identity.client_files();
+        let files = connection(&[
+            ("MQTT_URL", &url),
+            ("MQTT_CA", &root),
+            ("MQTT_CERT", &certificate),
+            ("MQTT_KEY", &key),
+        ]);
+        let text = Tls::default().trust_only(read(root)).identity(read(certificate), read(key));
+        for (broker, needs_restart) in [(files, false), (MqttConnection::new(&url).tls(text), true)] {
+            let gateway =
+                builder(config(broker.clone())).build(MemoryStore::default(), Handled::default().handler());
+            let issue = Running::start(gateway.unwrap()).until_not_ready("no subscription").await.unwrap();
+            let findings =
+                assert_findings(config(broker.clone()), [Failed, Unchecked, Unchecked, Unchecked]).await;
+
+            let relay = TestRelay::start(MqttDestination::topic(broker, "up/a").build().unwrap());
+            relay.send([message()]).await;
+            let stored = relay.until_health_issue("can't publish").await;
+            assert!(!stored.contains(cause), "{stored}");
+            let logged = logs.lines(&["the TLS handshake failed"]).pop().unwrap_or_default();
+
+            for text in [issue, findings, logged] {
+                assert!(text.contains(cause) && !text.contains("bridge"), "{text}");
+                assert_eq!(text.contains("needs a restart"), needs_restart, "{text}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn expired_client_certificate_is_named_as_the_cause() {
+    let certificates = Certificates::new().unwrap();
+    let [root, certificate, key] = certificates.client_files();
+    let expired = format!("{certificate}.expired");
+    let self_sign =
+        ["x509", "-in", &certificate, "-signkey", &key, "-clrext", "-days", "-1", "-out", &expired];
+    assert!(Command::new("openssl").args(self_sign).output().unwrap().status.success());
+    let port = free_port().unwrap();
+    let [_, broker, broker_key] = certificates.server_files();
+    let settings = format!(
+        "listener {port} 127.0.0.1\ncafile {expired}\ncertfile {broker}\nkeyfile {broker_key}\nrequire_certificate true"
+    );
+    let Some(_server) = server(&settings) else { return };
+    let url = format!("mqtts://127.0.0.1:{port}");
+    let broker =
+        connection(&[("MQTT_URL", &url), ("MQTT_CA", &root), ("MQTT_CERT", &expired), ("MQTT_KEY", &key)]);
+
+    let findings = assert_findings(config(broker), [Failed, Unchecked, Unchecked, Unchecked]).await;
+    assert!(findings.contains("CertificateExpired") && !findings.contains("bridge"), "{findings}");
 }

@@ -8,8 +8,10 @@ use einmal_nats::{
     NatsConfig, NatsConfigBuilder, NatsConnection, NatsDestination, NatsWorker, Password, Tls, check,
 };
 use einmal_services::certificates::{Certificates, Renewal};
+use einmal_services::wait::{until, until_async};
+use einmal_test_support::logs::Logs;
 use einmal_tests::kafka_secure::SecureListeners;
-use einmal_tests::running::{Running, Runs};
+use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 
@@ -161,6 +163,57 @@ async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
         }
         let ids = relay.send([message().payload("{}")]).await;
         running.until("the message", || Ok(runs.count(&ids[0]) == 1)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn certificate_error_names_its_cause_and_needs_a_restart_only_for_pem_text() {
+    let [ours, stale] = [(); 2].map(|()| Certificates::new().unwrap());
+    let [root, certificate, key] = ours.server_files();
+    let tls = format!(
+        "cert_file: {certificate:?}, key_file: {key:?}, ca_file: {root:?}, verify: true, timeout: 30"
+    );
+    let Some(server) = server(&format!("tls {{ {tls} }}")) else { return };
+    let read = |path: &str| std::fs::read_to_string(path).unwrap();
+
+    for (roots, identity, cause) in
+        [(&stale, &ours, "the trusted roots"), (&ours, &stale, "whose issuer it trusts")]
+    {
+        let [root, ..] = roots.client_files();
+        let [_, certificate, key] = identity.client_files();
+        let text = Tls::default().trust_only(read(&root)).identity(read(&certificate), read(&key));
+        let variables = [
+            ("NATS_URL", server.address()),
+            ("NATS_CA", root.clone()),
+            ("NATS_CERT", certificate.clone()),
+            ("NATS_KEY", key.clone()),
+        ];
+        let files = einmal_app::Nats::from_vars(variables).unwrap().connection();
+        for (nats, needs_restart) in [(files, false), (NatsConnection::new(server.address()).tls(text), true)]
+        {
+            let logs = Logs::default();
+            let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+            let running = start(config(nats.clone()).fail_on_refusal(false), Runs::default().counter());
+            let issue = running.until_not_ready(cause).await.unwrap();
+            // The server's reset can overtake its alert.
+            let mut finding = String::new();
+            let names_cause = async || {
+                finding = worst_finding(config(nats.clone())).await.to_string();
+                finding.contains(cause)
+            };
+            until_async("the finding", WAIT_TIMEOUT, names_cause).await;
+
+            let relay = TestRelay::start(NatsDestination::subject(nats, "orders.a").build().unwrap());
+            relay.send([message()]).await;
+            let lines = || logs.lines(&["the TLS handshake failed", cause]);
+            until("the warning", WAIT_TIMEOUT, || !lines().is_empty()).await;
+            let stored = relay.until_health_issue("can't connect").await;
+            assert!(!stored.contains(cause), "{stored}");
+
+            for text in [issue, finding, lines().concat()] {
+                assert_eq!(text.contains("needs a restart"), needs_restart, "{text}");
+            }
+        }
     }
 }
 

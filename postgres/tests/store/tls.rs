@@ -167,6 +167,51 @@ async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
 }
 
 #[tokio::test]
+async fn certificate_error_names_its_cause_and_needs_a_restart_only_for_pem_text() {
+    let Some((_dir, server)) = dedicated::cluster("certificate_errors") else { return };
+    let [ours, stale] = [(); 2].map(|()| Certificates::new().unwrap());
+    let [root, certificate, key] = ours.server_files();
+    Programs::find().unwrap().chown_dir(key.as_ref()).unwrap();
+    let files = [
+        format!("ssl_ca_file={root}"),
+        format!("ssl_cert_file={certificate}"),
+        format!("ssl_key_file={key}"),
+    ];
+    server.start(&["ssl=on", &files[0], &files[1], &files[2]]).unwrap();
+    let read = |path| fs::read_to_string(path).unwrap();
+
+    for (roots, identity, cause) in
+        [(&stale, &ours, "the trusted roots"), (&ours, &stale, "whose issuer it trusts")]
+    {
+        let [root, ..] = roots.client_files();
+        let [_, certificate, key] = identity.client_files();
+        let root_file = format!("&sslrootcert={root}");
+        let identity_files = format!("&sslcert={certificate}&sslkey={key}");
+        let root_text = Tls::default().trust_only(read(root));
+        let identity_text = Tls::default().identity(read(certificate), read(key));
+        // Only the origin of the certificate that is at fault matters.
+        let is_root_stale = std::ptr::eq(roots, &raw const stale);
+        for (query, tls, needs_restart) in [
+            (format!("{root_file}{identity_files}"), Tls::default(), false),
+            (identity_files, root_text, is_root_stale),
+            (root_file, identity_text, !is_root_stale),
+        ] {
+            let url = format!("{}?sslmode=verify-full{query}", server.address());
+            let config = einmal_postgres::PostgresConfig::builder(url).tls(tls).build().unwrap();
+            // The server's reset can overtake its alert.
+            let mut error = String::new();
+            let names_cause = async || {
+                error = PostgresStore::connect(config.clone()).await.unwrap_err().to_string();
+                error.contains(cause)
+            };
+            einmal_services::wait::until_async("the cause", WAIT_TIMEOUT, names_cause).await;
+            assert!(!error.contains("sslrootcert"), "{error}");
+            assert_eq!(error.contains("needs a restart"), needs_restart, "{error}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn remote_address_without_a_mode_is_encrypted_if_the_server_accepts_that() {
     let test = "remote_address_without_a_mode_is_encrypted_if_the_server_accepts_that";
     let Some((dir, server)) = dedicated::cluster(test) else { return };

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use einmal::__private::CertificateAdvice;
 use einmal::Password;
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -90,6 +91,8 @@ impl Connection {
         let greeting = Arc::new(OnceLock::new());
         let connect = async {
             let unreachable = |error: io::Error| {
+                let certificates = CertificateAdvice::READ_AT_STARTUP.for_error(&error);
+                let certificates = certificates.map(|advice| format!("; {advice}")).unwrap_or_default();
                 let advice = match (error.kind(), error.to_string()) {
                     (_, reason) if reason.contains("not valid for name") => {
                         match endpoint.host.parse::<IpAddr>() {
@@ -98,8 +101,9 @@ impl Connection {
                         }
                     }
                     (_, reason) if reason.contains("peer certificate") => {
-                        "; set a trusted root certificate with `tls`".to_owned()
+                        format!("; set a trusted root certificate with `tls`{certificates}")
                     }
+                    _ if !certificates.is_empty() => certificates,
                     (InvalidData | UnexpectedEof | ConnectionReset, _) => hint.to_owned(),
                     _ => String::new(),
                 };
@@ -150,10 +154,18 @@ impl Connection {
                     _ => String::new(),
                 };
                 let more = if has_connected { "" } else { ", and may need a client certificate" };
-                let message = format!(
-                    "Redis at {endpoint} accepts the connection but does not respond{reason}{hint}{more}"
-                );
-                let failure = CallError::unavailable(cause, message);
+                let failure = match CertificateAdvice::READ_AT_STARTUP.for_error(&reason) {
+                    Some(advice) => CallError::misconfigured(
+                        cause,
+                        format!("Redis at {endpoint} refuses the connection{reason}; {advice}"),
+                    ),
+                    None => CallError::unavailable(
+                        cause,
+                        format!(
+                            "Redis at {endpoint} accepts the connection but does not respond{reason}{hint}{more}"
+                        ),
+                    ),
+                };
                 Err(CallError { error: failure.error.with_source(error), ..failure })
             }
             Err(failure) => Err(failure),

@@ -134,6 +134,27 @@ fn client_certificate_is_presented_and_its_key_is_never_shown() {
 }
 
 #[test]
+fn certificate_error_says_that_a_renewal_needs_a_restart() {
+    let [ours, stale] = [(); 2].map(|()| Authority::new());
+    on_redis_and_valkey(async |program| {
+        // TLS 1.2 refuses a client during the handshake, and TLS 1.3 after it.
+        for version in ["TLSv1.2", "TLSv1.3"] {
+            let (_node, port) =
+                ours.server(program, &format!("tls-auth-clients yes\ntls-protocols {version}"));
+            for (roots, identity, cause) in
+                [(&stale, &ours, "the trusted roots"), (&ours, &stale, "whose issuer it trusts")]
+            {
+                let tls = roots.trusted().identity(identity.text("leaf.pem"), identity.text("leaf.key"));
+                let config = config(format!("rediss://127.0.0.1:{port}")).tls(tls);
+                let error =
+                    assert_connect_fails(config, "so a renewed one needs a restart").await.to_string();
+                assert!(error.contains(cause) && !error.contains("`redis://`"), "{error}");
+            }
+        }
+    });
+}
+
+#[test]
 fn sentinels_and_their_primary_are_both_reached_with_tls() {
     let ours = Authority::new();
     on_redis_and_valkey(async |program| {

@@ -1,17 +1,19 @@
 //! Tests of TLS, mutual TLS and password authentication on a real RabbitMQ broker.
 
-use einmal::MemoryStore;
-use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues, Tls};
+use einmal::{MemoryStore, Policy};
+use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpDestination, AmqpWorker, Queues, Tls};
 use einmal_services::certificates::{Certificates, Renewal};
 use einmal_services::rabbitmq::Release;
+use einmal_services::wait::{until, until_async};
 use einmal_services::{Service, address_or_skip, free_port, skip};
 use einmal_tests::amqp::Queue;
 use einmal_tests::amqp_broker::{DedicatedBroker, NO_DEDICATED_BROKER};
 use einmal_tests::amqp_raw::{RawChannel, properties, short};
 use einmal_tests::amqp_secure::SecureBroker;
+use einmal_tests::broker_support::relay::{TestRelay, message};
 use einmal_tests::kafka_secure::USER;
 use einmal_tests::kafka_worker::ids_of;
-use einmal_tests::running::{Running, Runs};
+use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT};
 
 use crate::capture::capture_logs;
 
@@ -158,4 +160,53 @@ async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
         worker.until("the next message", || Ok(runs.ids() > handled)).await.unwrap();
     }
     worker.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificate_error_names_its_cause_and_needs_a_restart_only_for_pem_text() {
+    let logs = capture_logs();
+    let test = "certificate_error_names_its_cause_and_needs_a_restart_only_for_pem_text";
+    let Some(broker) = broker(test, true).await else { return };
+    let server = format!("127.0.0.1:{}", broker.port);
+    let file = |name: &str, end: &str| broker.secure.file(&format!("{name}.{end}")).display().to_string();
+
+    for (root, client, cause) in [
+        ("stranger", "client", "the trusted roots"),
+        ("authority", "stranger-client", "whose issuer it trusts"),
+    ] {
+        let files = format!(
+            "?cacertfile={}&certfile={}&keyfile={}",
+            file(root, "pem"),
+            file(client, "pem"),
+            file(client, "key")
+        );
+        let text = broker.showing(broker.trusting(root).unwrap(), client).unwrap();
+        for (query, tls, needs_restart) in [(&*files, Tls::default(), false), ("", text, true)] {
+            let address = format!("amqps://{server}/%2f{query}");
+            let config = AmqpConfig::builder(&address, "orders").tls(tls.clone());
+            let issue = worker(config.clone()).0.until_not_ready(cause).await.unwrap();
+            // The broker's reset can overtake its alert.
+            let mut finding = String::new();
+            let names_cause = async || {
+                let findings =
+                    einmal_amqp::check(&config.clone().build().unwrap(), None, &Policy::default()).await;
+                finding = findings[0].to_string();
+                finding.contains(cause)
+            };
+            until_async("the finding", WAIT_TIMEOUT, names_cause).await;
+
+            let lines = || logs.lines(&["WARN", "the TLS handshake failed", &server, cause]);
+            let earlier = lines().len();
+            let relay =
+                TestRelay::start(AmqpDestination::queue(&address, "orders").tls(tls).build().unwrap());
+            relay.send([message()]).await;
+            until("the warning", WAIT_TIMEOUT, || lines().len() > earlier).await;
+            let stored = relay.until_health_issue(&server).await;
+            assert!(!stored.contains(cause), "{stored}");
+
+            for text in [issue, finding, lines().pop().unwrap()] {
+                assert_eq!(text.contains("needs a restart"), needs_restart, "{text}");
+            }
+        }
+    }
 }

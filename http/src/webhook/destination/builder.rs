@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use einmal::__private::CertificateAdvice;
 use einmal::relay::DeliveryPolicy;
 use einmal::{Clock, InvalidSetting, SystemClock, Tls};
 
@@ -152,9 +153,10 @@ impl WebhookDestinationBuilder {
             }
         };
         tls.check(is_plain_http.then_some("the URL begins with `http://`"))?;
+        let certificate_advice = CertificateAdvice::new(&tls);
         let tls = (!is_plain_http).then(|| transport::connector(&tls)).transpose()?;
         let transport = Transport::new(guard, tls, policy.at_once, Arc::clone(&clock)).with_proxy(proxy);
-        Ok(WebhookDestination { to, transport, policy, clock })
+        Ok(WebhookDestination { to, transport, certificate_advice, policy, clock })
     }
 }
 
