@@ -49,7 +49,8 @@ const CONNECTION_LIMIT: &str = "SELECT CASE WHEN r.rolsuper THEN current_setting
 pub async fn check(config: &PostgresConfig) -> Vec<Finding> {
     let mut report = Report::default();
     if let Err(failure) = Box::pin(run(config, &mut report)).await {
-        report.0.push(match failure.is_tls_mismatch() {
+        let is_certificate_error = config.certificate_advice.for_error(&failure.error).is_some();
+        report.0.push(match is_certificate_error || failure.is_tls_mismatch() {
             true => Finding::failed("connection", failure.error.to_string(), ""),
             false => Finding::from_store_error("connection", &failure.error),
         });

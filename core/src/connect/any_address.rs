@@ -47,3 +47,27 @@ pub async fn connect_to_any<S, F: Future<Output = io::Result<S>>>(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::SystemClock;
+
+    #[tokio::test(start_paused = true)]
+    async fn next_address_is_tried_immediately_after_a_refusal_and_after_a_delay_otherwise() {
+        const REFUSES: u16 = 1;
+        const DROPS: u16 = 2;
+        const ACCEPTS: u16 = 3;
+        let open = async |address: SocketAddr| match address.port() {
+            REFUSES => Err(io::ErrorKind::ConnectionRefused.into()),
+            DROPS => std::future::pending().await,
+            port => Ok(port),
+        };
+        for (first, expected_wait) in [(REFUSES, Duration::ZERO), (DROPS, ATTEMPT_DELAY)] {
+            let addresses = [first, ACCEPTS].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+            let began = tokio::time::Instant::now();
+            assert_eq!(connect_to_any(addresses.into(), &SystemClock, None, open).await.unwrap(), ACCEPTS);
+            assert_eq!(began.elapsed(), expected_wait);
+        }
+    }
+}

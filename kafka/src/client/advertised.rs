@@ -11,12 +11,15 @@ use einmal::check::Finding;
 use crate::client::access_checks::CONNECTION;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A proxy without a broker behind it, such as Docker's for a published port, closes a connection within this time.
+const CLOSE_TIME: Duration = Duration::from_millis(500);
 
-/// Returns a failure if none of `addresses`, each a `host:port`, accepts a connection. It sends no request, so a slow
-/// broker counts as reachable. This blocks.
+/// Returns a failure if none of `addresses`, each a `host:port`, accepts a connection and keeps it open. It sends no
+/// request, so a slow broker counts as reachable. This blocks.
 pub(crate) fn failure(addresses: &[String]) -> Option<Finding> {
     let (sender, results) = mpsc::channel();
-    for address in addresses.iter().cloned() {
+    for address in addresses {
+        let address = address.clone();
         let sender = sender.clone();
         let attempt = move || sender.send(connect(&address).map_err(|error| format!("{address} ({error})")));
         // The attempts are concurrent, so that a broker that drops packets does not delay the others.
@@ -40,10 +43,19 @@ pub(crate) fn failure(addresses: &[String]) -> Option<Finding> {
 fn connect(address: &str) -> io::Result<()> {
     let mut result = Err(io::Error::other("the host has no address"));
     for resolved in address.to_socket_addrs()? {
-        result = TcpStream::connect_timeout(&resolved, CONNECT_TIMEOUT).map(drop);
+        result = TcpStream::connect_timeout(&resolved, CONNECT_TIMEOUT).and_then(stays_open);
         if result.is_ok() {
             break;
         }
     }
     result
+}
+
+fn stays_open(socket: TcpStream) -> io::Result<()> {
+    socket.set_read_timeout(Some(CLOSE_TIME))?;
+    match socket.peek(&mut [0]) {
+        Ok(0) => Err(io::Error::other("the connection was accepted, and closed immediately")),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Err(error),
+        _ => Ok(()),
+    }
 }

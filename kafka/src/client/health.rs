@@ -57,7 +57,9 @@ pub(crate) fn is_refusal(code: Code, reason: &str) -> bool {
 
 /// Returns a sentence to append to the description of an error, if a certificate may have caused that error.
 pub(crate) fn certificate_advice(code: Code, reason: &str) -> Option<&'static str> {
-    let may_be_certificate = reason.contains("certificate") || reason.contains("SSL alert number");
+    // OpenSSL's texts for the other alerts about a certificate contain that word.
+    let may_be_certificate =
+        ["certificate", "unknown ca", "decrypt error"].iter().any(|text| reason.contains(text));
     (is_refusal(code, reason) && may_be_certificate)
         .then_some(". Certificates are read at startup, so restart the service after renewing one")
 }

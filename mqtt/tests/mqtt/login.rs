@@ -8,9 +8,10 @@ use einmal_app::Mqtt;
 use einmal_mqtt::{MqttConnection, MqttDestination};
 use einmal_services::certificates::{Certificates, Renewal};
 use einmal_services::free_port;
+use einmal_services::wait::{until, until_async};
 use einmal_test_support::logs::Logs;
 use einmal_tests::kafka_secure::SecureListeners;
-use einmal_tests::running::Running;
+use einmal_tests::running::{Running, WAIT_TIMEOUT};
 
 use crate::doctor::assert_findings;
 use crate::fixture::{Handled, builder, config, reading, send, server, start, until_cleared};
@@ -18,6 +19,20 @@ use crate::relay::{TestRelay, message};
 
 fn connection(variables: &[(&str, &str)]) -> MqttConnection {
     Mqtt::from_vars(variables.iter().copied()).unwrap().connection()
+}
+
+/// Returns the findings of a failed check that names `cause`. It may take several, because the broker's reset can overtake
+/// its alert.
+async fn findings_with(broker: &MqttConnection, cause: &str) -> String {
+    let config = config(broker.clone()).build().unwrap();
+    let mut findings = Vec::new();
+    let names_cause = async || {
+        findings = einmal_mqtt::check(&config, None).await;
+        format!("{findings:?}").contains(cause)
+    };
+    until_async(cause, WAIT_TIMEOUT, names_cause).await;
+    assert_eq!((findings[0].check, findings[0].severity), ("connection", Failed), "{findings:#?}");
+    format!("{findings:?}")
 }
 
 #[tokio::test]
@@ -144,15 +159,16 @@ async fn certificate_error_names_its_cause_and_needs_a_restart_only_for_pem_text
         for (broker, needs_restart) in [(files, false), (MqttConnection::new(&url).tls(text), true)] {
             let gateway =
                 builder(config(broker.clone())).build(MemoryStore::default(), Handled::default().handler());
-            let issue = Running::start(gateway.unwrap()).until_not_ready("no subscription").await.unwrap();
-            let findings =
-                assert_findings(config(broker.clone()), [Failed, Unchecked, Unchecked, Unchecked]).await;
+            let issue = Running::start(gateway.unwrap()).until_not_ready(cause).await.unwrap();
+            let findings = findings_with(&broker, cause).await;
 
             let relay = TestRelay::start(MqttDestination::topic(broker, "up/a").build().unwrap());
             relay.send([message()]).await;
             let stored = relay.until_health_issue("can't publish").await;
             assert!(!stored.contains(cause), "{stored}");
-            let logged = logs.lines(&["the TLS handshake failed"]).pop().unwrap_or_default();
+            let lines = || logs.lines(&["the TLS handshake failed", cause]);
+            until("the warning", WAIT_TIMEOUT, || lines().len() > usize::from(needs_restart)).await;
+            let logged = lines().pop().unwrap();
 
             for text in [issue, findings, logged] {
                 assert!(text.contains(cause) && !text.contains("bridge"), "{text}");
@@ -180,6 +196,6 @@ async fn expired_client_certificate_is_named_as_the_cause() {
     let broker =
         connection(&[("MQTT_URL", &url), ("MQTT_CA", &root), ("MQTT_CERT", &expired), ("MQTT_KEY", &key)]);
 
-    let findings = assert_findings(config(broker), [Failed, Unchecked, Unchecked, Unchecked]).await;
-    assert!(findings.contains("CertificateExpired") && !findings.contains("bridge"), "{findings}");
+    let findings = findings_with(&broker, "CertificateExpired").await;
+    assert!(!findings.contains("bridge"), "{findings}");
 }

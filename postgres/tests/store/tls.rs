@@ -207,6 +207,10 @@ async fn certificate_error_names_its_cause_and_needs_a_restart_only_for_pem_text
             einmal_services::wait::until_async("the cause", WAIT_TIMEOUT, names_cause).await;
             assert!(!error.contains("sslrootcert"), "{error}");
             assert_eq!(error.contains("needs a restart"), needs_restart, "{error}");
+            let fails = async || {
+                crate::check::problems(&einmal_postgres::check(&config).await) == ["Failed connection"]
+            };
+            einmal_services::wait::until_async("the failed check", WAIT_TIMEOUT, fails).await;
         }
     }
 }

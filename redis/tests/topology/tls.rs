@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use einmal::Tls;
 use einmal_services::free_port;
+use einmal_services::wait::until_async;
 use tempfile::TempDir;
 
 use crate::common::{Node, problems};
@@ -13,6 +14,8 @@ use crate::helpers::{
     assert_connect_fails, assert_duplicates, claim_and_complete, config, ids, on_redis_and_valkey, open,
     record_count, until_reply_contains,
 };
+
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A root certificate, and a certificate that it has signed.
 struct Authority(TempDir);
@@ -146,9 +149,14 @@ fn certificate_error_says_that_a_renewal_needs_a_restart() {
             {
                 let tls = roots.trusted().identity(identity.text("leaf.pem"), identity.text("leaf.key"));
                 let config = config(format!("rediss://127.0.0.1:{port}")).tls(tls);
-                let error =
-                    assert_connect_fails(config, "so a renewed one needs a restart").await.to_string();
-                assert!(error.contains(cause) && !error.contains("`redis://`"), "{error}");
+                // The server's reset can overtake its alert.
+                let mut error = String::new();
+                let names_cause = async || {
+                    error = assert_connect_fails(config.clone(), "").await.to_string();
+                    error.contains(cause)
+                };
+                until_async("the cause", TIMEOUT, names_cause).await;
+                assert!(error.contains("needs a restart") && !error.contains("`redis://`"), "{error}");
             }
         }
     });

@@ -68,6 +68,19 @@ async fn check_fails_for_a_closed_port_or_an_unknown_name() {
     }
 }
 
+/// Docker does this for a published port on which the container does not listen.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_fails_for_a_port_that_closes_each_connection() {
+    let Some(cluster) = Cluster::new("check_fails_for_a_port_that_closes_each_connection").await else {
+        return;
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let cluster = Cluster { closed_port: listener.local_addr().unwrap().port(), ..cluster };
+    tokio::spawn(async move { while listener.accept().await.map(drop).is_ok() {} });
+    cluster.proxy.advertise("127.0.0.1", cluster.closed_port);
+    cluster.assert_check_fails("127.0.0.1").await;
+}
+
 /// The client closes its bootstrap connection after the response to its own request, which can be before the check's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_fails_even_if_its_own_request_gets_no_response() {
