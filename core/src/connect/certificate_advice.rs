@@ -48,8 +48,7 @@ impl CertificateAdvice {
             names.iter().any(|name| error.contains(&format!("{start}: {name}")))
         };
         let (cause, needs_restart) = if contains("received fatal alert", &REFUSED_CLIENT) {
-            let cause =
-                "the server needs a client certificate that has not expired and whose issuer it trusts";
+            let cause = "the server needs a client certificate that is valid now and whose issuer it trusts";
             (cause, self.identity_needs_restart)
         } else if self.has_own_roots && contains("invalid peer certificate", &UNTRUSTED_SERVER) {
             (

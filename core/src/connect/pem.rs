@@ -64,6 +64,11 @@ impl Pem {
         self.file.is_some()
     }
 
+    /// Returns the setting that names the file, unless there is none to read again.
+    pub(super) fn setting(&self) -> Option<&str> {
+        self.file.as_ref().map(|file| file.setting.as_str())
+    }
+
     pub(super) fn text(&self) -> &str {
         &self.text
     }
@@ -71,11 +76,6 @@ impl Pem {
 
 #[cfg(feature = "rustls")]
 impl Pem {
-    /// Returns the setting that names the file, unless there is none to read again.
-    pub(super) fn setting(&self) -> Option<&str> {
-        self.file.as_ref().map(|file| file.setting.as_str())
-    }
-
     /// Returns the file's present content, or the same text if there is no file.
     pub(super) fn read_again(&self) -> io::Result<Self> {
         let Some(file) = &self.file else { return Ok(self.clone()) };

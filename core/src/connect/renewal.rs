@@ -117,8 +117,8 @@ fn warn_unusable(settings: &str, problem: &dyn fmt::Display) {
         warn, format_args!("{settings}: {problem}");
         settings,
         %problem,
-        "a certificate file can't be used, so new connections use its last good content; unless a renewal is in progress, \
-         repair the file before that certificate expires"
+        "a certificate file can't be used, so Einmal's new connections use its last good content; unless a renewal is in \
+         progress, repair the file now, because a restart and any pool of your own need it"
     );
 }
 

@@ -92,11 +92,17 @@ impl Tls {
     /// Fails if certificates are set for an unencrypted connection, or if a certificate or key is not in PEM format.
     #[doc(hidden)]
     pub fn check(&self, unencrypted_reason: Option<&str>) -> Result<(), InvalidSetting> {
-        let (certificate, key) = self.certificate_and_key().unzip();
-        let mut certificates = self.authorities.iter().map(Pem::text).chain(certificate).peekable();
-        let problem = match unencrypted_reason {
-            Some(reason) if certificates.peek().is_some() => &format!("has no effect: {reason}"),
-            _ if certificates.any(|text| !text.contains("CERTIFICATE-----")) => {
+        let key = self.certificate_and_key().map(|(_, key)| key);
+        let certificate = self.identity.as_ref().map(|(certificate, _)| certificate);
+        let mut certificates = self.authorities.iter().chain(certificate).peekable();
+        let has_certificate = certificates.peek().is_some();
+        let malformed = certificates.find(|pem| !pem.text().contains("CERTIFICATE-----"));
+        let problem = match (unencrypted_reason, malformed.map(Pem::setting)) {
+            (Some(reason), _) if has_certificate => &format!("has no effect: {reason}"),
+            (_, Some(Some(setting))) => &format!(
+                "has a certificate that is not in PEM format: the file of `{setting}` is empty or has another format"
+            ),
+            (_, Some(None)) => {
                 "has a certificate that is not in PEM format: pass the text that begins with `-----BEGIN CERTIFICATE`, \
                  not a file name"
             }
@@ -159,6 +165,9 @@ mod tests {
             error_text(Tls::default().identity(PEM, "-----BEGIN ENCRYPTED PRIVATE KEY-----"), None)
                 .contains("encrypted")
         );
+        let empty_file = tempfile::NamedTempFile::new().unwrap();
+        let roots = Pem::from_file("sslrootcert", empty_file.path(), "");
+        assert!(error_text(trust_only_pem(Tls::default(), roots), None).contains("`sslrootcert` is empty"));
         assert_eq!(error_text(Tls::default().trust_only(PEM), Some("why")), "tls has no effect: why");
     }
 }
