@@ -94,7 +94,8 @@ impl Producer {
     }
 
     /// Stores `message` in the outbox, unless a message with this `id` was already sent to the same destination. The
-    /// ID is recorded in the scope `outbox:DESTINATION`, and the receiver sees a UUID that is derived from it.
+    /// ID is recorded in the scope `outbox:DESTINATION`, and the receiver sees a UUID instead. Once the ID has expired, a
+    /// call sends the message again under another UUID, so put your own ID into the message too.
     ///
     /// # Errors
     /// See [`ProduceError`]. It is always safe to repeat the call with the same ID, also after dropping its future.
