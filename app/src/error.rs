@@ -52,18 +52,16 @@ impl<T, E: AnyError> ResultExt<T> for Result<T, E> {
     }
 }
 
-/// A [`Failure`] in the form of an `Error`, so that it passes through `anyhow`, boxed errors and middleware.
+/// A [`Failure`] in the form of an `Error`, so that it passes through `anyhow`, boxed errors and middleware. A handler
+/// that chooses a `Failure` itself should return `Result<(), Failure>` instead.
 ///
 /// ```
-/// use std::time::Duration;
+/// use einmal_app::{Context, HandlerError};
 ///
-/// use einmal_app::{Context, Failure, HandlerError};
-///
-/// async fn ship(context: Context) -> anyhow::Result<()> {
-///     let is_paid: bool = context.json().map_err(HandlerError::from)?;
-///     if !is_paid {
-///         anyhow::bail!(HandlerError::from(Failure::snooze(Duration::from_secs(60))));
-///     }
+/// async fn export(context: Context) -> anyhow::Result<()> {
+///     // `json` fails with a `Failure` that dead-letters the message.
+///     let cents: u64 = context.json().map_err(HandlerError::from)?;
+///     std::fs::write("amount", cents.to_string())?;
 ///     Ok(())
 /// }
 /// ```

@@ -8,6 +8,7 @@ use einmal::__private::ENDED_TX;
 use einmal::{ErrorChain, StoreError, StoreErrorKind};
 use tokio_postgres::error::{Severity, SqlState};
 
+use crate::bad_data::Refusal;
 use crate::tls::{OWN_ADDRESS, VERIFICATION};
 
 /// A failed call to the server.
@@ -215,7 +216,11 @@ pub(crate) fn handler_store_error(error: &tokio_postgres::Error, counts_as_attem
         return StoreError::conflict(describe(error));
     }
     let kind = if counts_as_attempt { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable };
-    StoreError::new(kind, describe(error))
+    let converted = StoreError::new(kind, describe(error));
+    match error.as_db_error().and_then(Refusal::from_db_error) {
+        Some(refusal) => converted.with_source(refusal),
+        None => converted,
+    }
 }
 
 /// Converts an error from a handler's transaction, for code that cannot call

@@ -42,22 +42,27 @@ fn server(state: &str, message: &str) -> ClientError {
 #[allow(unused_variables, reason = "sqlx is optional")]
 pub(crate) fn as_sqlx_error(error: &DynError) -> Option<ClientError> {
     #[cfg(feature = "sqlx-0_8")]
-    if let Some(error) = error.downcast_ref::<Box<dyn sqlx::error::DatabaseError>>() {
+    if let Some(error) = as_boxed::<dyn sqlx::error::DatabaseError>(error) {
         return Some(server(&error.code()?, error.message()));
     }
     #[cfg(feature = "sqlx-0_9")]
-    if let Some(error) = error.downcast_ref::<Box<dyn sqlx_0_9::error::DatabaseError>>() {
+    if let Some(error) = as_boxed::<dyn sqlx_0_9::error::DatabaseError>(error) {
         return Some(server(&error.code()?, error.message()));
     }
-    #[cfg(feature = "sea-orm-1")]
-    if let Some(error) = crate::inbox::sea_orm::v1::as_server_error(error) {
-        return Some(error);
-    }
-    #[cfg(feature = "sea-orm-2")]
-    if let Some(error) = crate::inbox::sea_orm::v2::as_server_error(error) {
-        return Some(error);
-    }
     None
+}
+
+/// Returns the `T` that sqlx has boxed, if `error` is that box or one of SeaORM's errors that hide it.
+#[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
+pub(crate) fn as_boxed<T: ?Sized + 'static>(error: &DynError) -> Option<&T>
+where
+    Box<T>: Error,
+{
+    #[cfg(feature = "sea-orm-1")]
+    let error = crate::inbox::sea_orm::v1::hidden_source(error).unwrap_or(error);
+    #[cfg(feature = "sea-orm-2")]
+    let error = crate::inbox::sea_orm::v2::hidden_source(error).unwrap_or(error);
+    error.downcast_ref::<Box<T>>().map(Box::as_ref)
 }
 
 /// Returns the first cause that `recognize` knows, and the redacted text of `error` with the handler's context.

@@ -94,6 +94,7 @@
 
 mod access;
 mod address;
+mod bad_data;
 mod batch;
 mod begin;
 mod bulk;
@@ -151,6 +152,7 @@ pub mod __private {
     pub use crate::stale::{STALE_PLAN, StaleStatements, end_session, has_older_statements, may_be_stale};
 }
 
+pub use bad_data::reject_bad_data;
 pub use check::check;
 pub use config::{PostgresConfig, PostgresConfigBuilder};
 pub use einmal::{Password, Tls};

@@ -21,11 +21,10 @@
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 
-use std::error::Error;
-
 use einmal_app::amqp::Queues;
 use einmal_app::format::{self, Event};
-use einmal_app::{DurableRetries, Failure, HandlerError, Json, RabbitMq, Service, handler, store};
+use einmal_app::postgres::reject_bad_data;
+use einmal_app::{DurableRetries, Failure, Json, RabbitMq, Service, handler, store};
 use sqlx::{PgPool, PgTransaction};
 
 const SCHEMA: &str = "
@@ -50,7 +49,7 @@ struct OrderKey {
 }
 
 // Write through `tx`, not the pool: only `tx` is committed together with the message's ID.
-async fn apply(Json(event): Json<OrderEvent>, tx: &mut PgTransaction<'static>) -> anyhow::Result<()> {
+async fn apply(Json(event): Json<OrderEvent>, tx: &mut PgTransaction<'static>) -> Result<(), Failure> {
     let record = "INSERT INTO public.order_history (order_id, version, status) VALUES ($1, $2, $3)
                   ON CONFLICT DO NOTHING";
     let record = sqlx::query(record).bind(event.order_id).bind(event.version).bind(&event.status);
@@ -64,18 +63,9 @@ async fn apply(Json(event): Json<OrderEvent>, tx: &mut PgTransaction<'static>) -
                   DO UPDATE SET version = $2, status = $3 WHERE orders.version < $2";
     let update = sqlx::query(update).bind(event.order_id).bind(event.version).bind(&event.status);
     if update.execute(&mut **tx).await?.rows_affected() == 0 {
-        anyhow::bail!(HandlerError::from(Failure::reject("a later version was applied first")));
+        return Err(Failure::reject("a later version was applied first"));
     }
     Ok(())
-}
-
-// Without this, data that no retry can fix would be retried for 18 hours before it became a dead letter.
-fn reject_bad_data(error: &(dyn Error + 'static)) -> Option<Failure> {
-    let code = error.downcast_ref::<sqlx::Error>()?.as_database_error()?.code()?;
-    // SQLSTATE class 22 includes a NUL character, a text that is too long and a number that is out of range.
-    // The other codes are violations of NOT NULL, UNIQUE and CHECK.
-    let is_bad = code.starts_with("22") || matches!(&*code, "23502" | "23505" | "23514");
-    is_bad.then(|| Failure::reject("the database refuses this data"))
 }
 
 #[tokio::main]
@@ -101,6 +91,7 @@ async fn main() -> anyhow::Result<()> {
         .format(by_order)
         .order_by_key()
         .durable_retries(DurableRetries::default().dead_letter_holds_key(true));
-    let handler = handler(apply).classify(reject_bad_data);
+    // Without this, data that no retry can fix would be retried for 18 hours before it became a dead letter.
+    let handler = handler(apply).classify(reject_bad_data(&["known_status"]));
     Service::builder(store::inbox(pool).await?).consume(events, handler).run().await
 }

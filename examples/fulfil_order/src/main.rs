@@ -23,11 +23,11 @@
 //! tracing-subscriber = "0.3"
 //! ```
 
-use std::error::Error;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use axum::routing::{get, post_service};
+use einmal_app::postgres::reject_bad_data;
 use einmal_app::webhook::{Provider, WebhookReceiver};
 use einmal_app::{
     Consumer, Context, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, handler, store,
@@ -101,14 +101,6 @@ async fn fulfil(
     Ok(())
 }
 
-fn reject_bad_data(error: &(dyn Error + 'static)) -> Option<Failure> {
-    let code = error.downcast_ref::<sqlx::Error>()?.as_database_error()?.code()?;
-    // SQLSTATE class 22 includes a NUL character, a text that is too long and a number that is out of range.
-    // The other codes are violations of NOT NULL, UNIQUE and CHECK.
-    let is_bad = code.starts_with("22") || matches!(&*code, "23502" | "23505" | "23514");
-    is_bad.then(|| Failure::reject("the database refuses this data"))
-}
-
 #[derive(Clone)]
 struct MailApi {
     client: reqwest::Client,
@@ -116,16 +108,23 @@ struct MailApi {
     token: String,
 }
 
-async fn send_mail(Json(mail): Json<Mail>, State(api): State<MailApi>, context: Context) -> Result<()> {
+async fn send_mail(
+    Json(mail): Json<Mail>,
+    State(api): State<MailApi>,
+    context: Context,
+) -> Result<(), Failure> {
     // The key is derived from the job's ID, so it is the same on every attempt and every replica.
     let key = context.downstream_key("mail", 64)?;
     let request = api.client.post(api.url).bearer_auth(api.token).header("Idempotency-Key", key);
     let response = request.json(&mail).send().await.map_err(reqwest::Error::without_url)?;
     let status = response.status();
-    let result =
-        if status.is_success() { Ok(()) } else { Err(anyhow!("the mail API responded with {status}")) };
-    // Dead-letter only a mail that is itself invalid. A 401, 409 or 429 can succeed later.
-    if matches!(status.as_u16(), 400 | 422) { Ok(result.permanent()?) } else { result }
+    let reason = format!("the mail API responded with {status}");
+    match status.as_u16() {
+        200..=299 => Ok(()),
+        // Dead-letter only a mail that is itself invalid. A 401, 409 or 429 can succeed later.
+        400 | 422 => Err(Failure::reject(reason)),
+        _ => Err(Failure::retry(reason)),
+    }
 }
 
 fn var(name: &str) -> Result<String> {
@@ -147,7 +146,7 @@ async fn main() -> Result<()> {
     // Keep the names `order-mails` and `orders`: stored IDs and waiting work belong to them.
     let mails = Jobs::builder(store.clone(), "order-mails").build()?;
     let stripe = WebhookReceiver::builder(Provider::stripe([var("STRIPE_WEBHOOK_SECRET")?])?, "orders");
-    let on_event = handler(fulfil).with_state(mails.clone()).classify(reject_bad_data);
+    let on_event = handler(fulfil).with_state(mails.clone()).classify(reject_bad_data(&[]));
     let (einmal, running) = Service::builder(store)
         .accept_webhook("/stripe", stripe, on_event)
         .consume(Consumer::jobs(&mails), handler(send_mail).with_state(api))

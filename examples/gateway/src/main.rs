@@ -15,7 +15,7 @@ mod scope;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use einmal_app::{Bytes, Failure, HandlerError, Json, Message, Mqtt, Policy, Sender, Service, handler};
+use einmal_app::{Bytes, Failure, Json, Message, Mqtt, Policy, Sender, Service, handler};
 use einmal_app::{SledConfig, SledStore, SledTx, extract::Headers, mqtt::TOPIC_HEADER};
 
 #[derive(serde::Deserialize)]
@@ -30,13 +30,13 @@ async fn add(
     payload: Bytes,
     out: Sender,
     tx: &mut SledTx,
-) -> Result<()> {
-    let topic = headers.bytes(TOPIC_HEADER).context("the reading has no topic")?;
+) -> Result<(), Failure> {
+    let topic = headers.bytes(TOPIC_HEADER).ok_or_else(|| Failure::retry("the reading has no topic"))?;
     let sensor = &reading.sensor.map_or_else(|| topic.clone(), Bytes::from);
     out.send(Message::to("uplink").in_order_of(sensor).header("sensor", sensor).payload(payload))?;
     let Some(value) = reading.value else { return Ok(()) };
     if value.abs() > 1e12 {
-        anyhow::bail!(HandlerError::from(Failure::reject("the value is out of range")));
+        return Err(Failure::reject("the value is out of range"));
     }
     let (count, sum): (u64, f64) = match tx.get("totals", sensor)? {
         Some(stored) => serde_json::from_slice(&stored)?,

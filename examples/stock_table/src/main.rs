@@ -21,10 +21,9 @@
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 
-use std::error::Error;
-
 use anyhow::Context;
-use einmal_app::{DurableRetries, Failure, Json, Kafka, Message, Sender, Service, State, handler, store};
+use einmal_app::postgres::reject_bad_data;
+use einmal_app::{DurableRetries, Json, Kafka, Message, Sender, Service, State, handler, store};
 use sqlx::PgTransaction;
 use sqlx::postgres::PgPoolOptions;
 
@@ -35,7 +34,7 @@ const SCHEMA: &str = "SELECT pg_advisory_xact_lock(hashtext('stock'));
     CREATE TABLE IF NOT EXISTS public.stock (
         sku text PRIMARY KEY,
         version bigint NOT NULL,
-        quantity integer NOT NULL CHECK (quantity >= 0)
+        quantity integer NOT NULL CONSTRAINT not_negative CHECK (quantity >= 0)
     )";
 
 // One statement compares and writes. A `SELECT` before an `UPDATE` would race with a retry or a redrive.
@@ -66,14 +65,6 @@ async fn apply(
     Ok(())
 }
 
-fn reject_bad_data(error: &(dyn Error + 'static)) -> Option<Failure> {
-    let code = error.downcast_ref::<sqlx::Error>()?.as_database_error()?.code()?;
-    // SQLSTATE class 22 includes a NUL character, a text that is too long and a number that is out of range.
-    // The other codes are violations of NOT NULL, UNIQUE and CHECK.
-    let is_bad = code.starts_with("22") || matches!(&*code, "23502" | "23505" | "23514");
-    is_bad.then(|| Failure::reject("the database refuses this data"))
-}
-
 fn variable(name: &str) -> anyhow::Result<String> {
     std::env::var(name).with_context(|| format!("set {name}"))
 }
@@ -92,8 +83,10 @@ async fn main() -> anyhow::Result<()> {
         // The items of one partition run concurrently, so a locked row delays only its own item.
         .order_by_key()
         .durable_retries(DurableRetries::default().overtake(true));
+    // A change has the whole quantity, so no retry can satisfy this constraint. With "subtract 5", don't name it.
+    let apply = handler(apply).with_state(low_stock.clone()).classify(reject_bad_data(&["not_negative"]));
     Service::builder(store::inbox(pool).await?)
-        .consume(changes, handler(apply).with_state(low_stock.clone()).classify(reject_bad_data))
+        .consume(changes, apply)
         .destination(&low_stock, kafka.destination(&low_stock)?)
         .run()
         .await

@@ -126,16 +126,19 @@ macro_rules! pool {
             }
         }
 
-        /// Recognizes a server's error in the SeaORM types that don't report it as their source.
-        pub(crate) fn as_server_error(error: &(dyn Error + 'static)) -> Option<ClientError> {
-            let explained = if let Some(RuntimeErr::SqlxError(cause)) = error.downcast_ref() {
-                PgPool::explain(cause)
-            } else {
-                let (TransactionError::Connection(cause) | TransactionError::Transaction(cause)) =
-                    error.downcast_ref::<TransactionError<DbErr>>()?;
-                DatabaseConnection::explain(cause)
-            };
-            matches!(explained, ClientError::Server { .. }).then_some(explained)
+        /// Returns the source of the sqlx error in the SeaORM types that don't report that error as their source.
+        pub(crate) fn hidden_source<'a>(
+            error: &'a (dyn Error + 'static),
+        ) -> Option<&'a (dyn Error + 'static)> {
+            if let Some(RuntimeErr::SqlxError(cause)) = error.downcast_ref() {
+                return cause.source();
+            }
+            let (TransactionError::Connection(cause) | TransactionError::Transaction(cause)) =
+                error.downcast_ref::<TransactionError<DbErr>>()?;
+            match cause {
+                DbErr::Conn(cause) | DbErr::Exec(cause) | DbErr::Query(cause) => hidden_source(cause),
+                _ => None,
+            }
         }
     };
 }

@@ -16,7 +16,6 @@ fn guides_show_the_tested_code() {
     for (guide, listing) in [
         ("batches", code("tests/tests/app/key_fairness/sorted_locks.rs")),
         ("testing", code("tests/clients/tests/clients/inbox/outage_test.rs")),
-        ("errors", code("tests/clients/tests/clients/inbox/bad_data.rs")),
         ("other-clients", code("tests/clients/tests/clients/inbox/tx_pool.rs")),
         ("other-clients", code("examples/tests/own_delivery/listing.rs")),
         ("../operations/postgresql", code("tests/clients/tests/clients/inbox/pool_options.rs")),
@@ -25,16 +24,6 @@ fn guides_show_the_tested_code() {
     ] {
         let page = read(&root().join(format!("docs/guides/{guide}.md")));
         assert!(page.contains(&format!("{listing}```")), "{guide}.md lacks:\n{listing}");
-    }
-}
-
-#[test]
-fn recipes_have_the_tested_function_for_bad_data() {
-    let source = code("tests/clients/tests/clients/inbox/bad_data.rs");
-    let function = &source[source.find("fn ").unwrap()..];
-    for recipe in ["foreign_queue", "fulfil_order", "stock_table"] {
-        let program = code(&format!("examples/{recipe}/src/main.rs"));
-        assert!(program.contains(function), "{recipe} lacks:\n{function}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! What the tests of the PostgreSQL inbox's clients share.
 
-mod bad_data;
+pub(crate) mod bad_data;
 pub(crate) mod deadpool;
 mod outage_test;
 mod pool_options;

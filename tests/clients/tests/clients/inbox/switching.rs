@@ -1,12 +1,11 @@
-//! Tests what "Before you switch" in `docs/guides/existing-application.md` says about errors, and the function for
-//! bad data in `docs/guides/errors.md`.
+//! Tests what "Before you switch" in `docs/guides/existing-application.md` says about errors.
 
+use einmal_app::postgres::reject_bad_data;
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Json, State, Steps, handler, store};
 use serde_json::json;
 use sqlx::{Executor, PgPool, PgTransaction};
 
-use super::bad_data::reject_bad_data;
 use super::{BAD_VALUE, Database};
 
 /// These are the handlers for which the manual's test must fail.
@@ -54,7 +53,7 @@ async fn bad_data_is_dead_lettered_by_its_first_attempt_and_an_old_row_is_accept
     }
     let Some(database) = Database::create().await else { return };
     let pool = &database.observer;
-    let registrations = handler(insert).classify(reject_bad_data);
+    let registrations = handler(insert).classify(reject_bad_data(&["users_email_key", "users_email_check"]));
     let test = Harness::with_store(store::inbox(pool.clone()).await.unwrap(), registrations);
     let register =
         async |id: i64, email: &str| test.deliver(&id.to_string(), &json!({"id": id, "email": email})).await;

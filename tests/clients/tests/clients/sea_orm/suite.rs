@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::routing::post;
 use einmal_app::api::{self, Tx};
-use einmal_app::postgres::{Inbox, TxPool};
+use einmal_app::postgres::{Inbox, TxPool, reject_bad_data};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{
     CancellationToken, Disposition, Idempotent, InboxMode, Json, Message, MessageId, Scope, Sender, Settings,
@@ -21,6 +21,7 @@ use super::orm::{
     self, ConnAcquireErr, ConnectOptions, ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbErr,
     TransactionTrait,
 };
+use crate::inbox::bad_data::{CONSTRAINTS, Case, FORMS, assert_rejects_only_bad_data, wrap};
 use crate::inbox::{BAD_VALUE, DEADLOCK, DISCONNECT, Database, assert_service_writes_once};
 
 const MODES: [InboxMode; 2] = [InboxMode::SingleWrite, InboxMode::ClaimFirst];
@@ -95,6 +96,23 @@ async fn errors_are_classified_by_sqlstate_and_redacted() {
     );
     assert!(matches!(deliver("no row", "").await, Outcome::Retry));
     assert_eq!(database.take_entries().await, [""; 0]);
+    database.remove().await;
+}
+
+#[tokio::test]
+async fn only_bad_data_is_rejected() {
+    async fn run(Json((form, sql)): Case, tx: &mut DatabaseTransaction) -> anyhow::Result<()> {
+        if form == "nested" {
+            tx.transaction(|tx| Box::pin(async move { tx.execute_unprepared(&sql).await })).await?;
+            return Ok(());
+        }
+        tx.execute_unprepared(&sql).await.map(drop).map_err(|error| wrap(&form, error))
+    }
+    let Some(database) = Database::create().await else { return };
+    let run = handler(run).classify(reject_bad_data(CONSTRAINTS));
+    let test = Harness::with_store(inbox_with_one_connection(&database).await, run);
+    assert_rejects_only_bad_data(&database, &test, &FORMS).await;
+    assert_rejects_only_bad_data(&database, &test, &["nested"]).await;
     database.remove().await;
 }
 
