@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Json, Router, routing};
-use einmal_app::operator::{Filter, Operator};
+use einmal_app::operator::{Actor, Filter, Operator};
+use einmal_app::{Scope, SledStore};
 use einmal_services::{mosquitto, short_or_long};
 use einmal_test_support::example::{Worker, program};
 use example_support::{assert_no_warnings, serve};
@@ -152,10 +154,16 @@ impl Site {
         });
     }
 
-    /// Shuts the gateway down, checks the endpoint's readings, and returns the number of dead letters.
-    async fn finish(&self, gateway: Gateway, mut sent: Vec<String>) -> usize {
+    /// Shuts the gateway down, and opens its store.
+    async fn shut_down(&self, gateway: Gateway) -> SledStore {
         gateway.process.signal(Signal::TERM);
         assert_eq!(gateway.process.wait_for_exit().0, Some(0));
+        einmal_app::store::sled(self.disk.path().join("gateway-store")).await.unwrap()
+    }
+
+    /// Shuts the gateway down, checks the endpoint's readings, and returns the number of dead letters.
+    async fn finish(&self, gateway: Gateway, mut sent: Vec<String>) -> usize {
+        let operator = Operator::new(self.shut_down(gateway).await);
         let mut keys = BTreeMap::new();
         for (id, key) in &self.endpoint().requests {
             assert_eq!(keys.entry(id.clone()).or_insert_with(|| key.clone()), key, "{id} has two IDs");
@@ -165,8 +173,7 @@ impl Site {
         stored.sort_by_key(|id| id.rsplit_once('/').unwrap().0.to_owned());
         sent.sort();
         assert_eq!(stored, sent);
-        let store = einmal_app::store::sled(self.disk.path().join("gateway-store")).await.unwrap();
-        Operator::new(store).dead_letters(&Filter::default(), 100).await.unwrap().len()
+        operator.dead_letters(&Filter::default(), 100).await.unwrap().len()
     }
 }
 
@@ -252,4 +259,46 @@ async fn reading_whose_request_hangs_is_resent_under_its_id_before_later_reading
     let order: Vec<_> = site.endpoint().requests.iter().map(|(id, _)| id.clone()).collect();
     assert_eq!(order, [0, 0, 0, 1].map(|index| sent[index].clone()));
     assert_eq!(site.finish(gateway, sent.to_vec()).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn reading_that_always_gets_500_blocks_its_sensor_until_an_operator_dead_letters_it() {
+    let Some(site) = Site::start().await else { return };
+    let mut gateway = site.boot();
+    let [poison, blocked, other] =
+        ["boiler/refused/500", "boiler/later/0", "pump/later/0"].map(str::to_owned);
+    site.broker.publish("sensors/boiler", [reading(&poison), reading(&blocked)], &[]).unwrap();
+    gateway.process.until("six attempts", |_| site.endpoint().attempts(&poison) >= 6);
+    site.broker.publish("sensors/pump", [reading(&other)], &[]).unwrap();
+    site.wait_for(&mut gateway, std::slice::from_ref(&other));
+    assert_eq!(site.endpoint().attempts(&blocked), 0);
+
+    let store = site.shut_down(gateway).await;
+    let operator = Operator::new(store.clone());
+    let key = site.endpoint().requests[0].1.clone();
+    operator.dead_letter_entry("uplink", &key, &Actor::new("ada", "always 500")).await.unwrap();
+    store.close().await.unwrap();
+    let mut gateway = site.boot();
+    site.wait_for(&mut gateway, std::slice::from_ref(&blocked));
+    assert_eq!(site.finish(gateway, vec![blocked, other]).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn reading_that_is_repeated_after_the_retention_gets_another_key() {
+    let Some(site) = Site::start().await else { return };
+    let mut gateway = site.boot();
+    let id = "boiler/repeated/0".to_owned();
+    assert_eq!(site.status(&gateway, reading(&id)).await, 202);
+    site.wait_for(&mut gateway, std::slice::from_ref(&id));
+
+    // A retention can't be shorter than the lease, so the test expires the ID instead of waiting.
+    let store = site.shut_down(gateway).await;
+    let operator = Operator::new(store.clone());
+    let scope = Scope::new("north").unwrap();
+    operator.expire(&scope, Duration::ZERO, &Actor::new("ada", "a day later")).await.unwrap();
+    store.close().await.unwrap();
+    let mut gateway = site.boot();
+    assert_eq!(site.status(&gateway, reading(&id)).await, 202);
+    gateway.process.until("the second request", |_| site.endpoint().attempts(&id) == 2);
+    assert_eq!(site.endpoint().stored, [id.as_str(); 2]);
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests report failures by panicking")]
 
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,6 +15,8 @@ use einmal_services::wait::{until, until_async};
 use einmal_test_support::example::{Worker, program};
 use einmal_tests::kafka::{CustomRecord, Topic};
 use example_support::{Database, assert_no_warnings, serve};
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
+use rdkafka::{Offset, TopicPartitionList};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::sync::watch;
@@ -101,6 +104,7 @@ fn address(user: usize) -> String {
 struct Rig {
     replicas: Vec<Worker>,
     provider: Arc<Provider>,
+    server: SocketAddr,
     topic: Topic,
     database: Database,
     users: usize,
@@ -109,12 +113,11 @@ struct Rig {
     first_partition: usize,
     /// Whether all events go to that partition.
     uses_only_first: bool,
-    _properties: NamedTempFile,
+    properties: NamedTempFile,
 }
 
 impl Rig {
-    /// Starts the replicas, and waits until each of them reads one partition.
-    async fn start(test: &str) -> Option<Self> {
+    async fn without_replicas(test: &str) -> Option<Self> {
         let topic = Topic::for_test(test, REPLICAS, &[]).await.unwrap()?;
         let database = Database::create(test).await?;
         let provider = Arc::<Provider>::default();
@@ -123,31 +126,41 @@ impl Rig {
         let properties = NamedTempFile::new().unwrap();
         let timeouts = short_or_long("session.timeout.ms=6000\nheartbeat.interval.ms=500\n", "");
         std::fs::write(&properties, timeouts).unwrap();
-        let spawn = |replica| {
-            Worker::spawn(
-                program(env!("CARGO_BIN_EXE_example-mail-once"))
-                    .env("KAFKA_BROKERS", &topic.brokers)
-                    .env("KAFKA_GROUP_ID", &topic.name)
-                    .env("KAFKA_PROPERTIES_FILE", properties.path())
-                    .env("USERS_TOPIC", &topic.name)
-                    .env("DATABASE_URL", &database.url)
-                    .env("MAIL_URL", format!("http://{server}/{replica}"))
-                    .env("MAIL_TOKEN", "token")
-                    .env("NO_PROXY", "127.0.0.1"),
-            )
-        };
-        let replicas = (0..REPLICAS).map(spawn).collect();
-        let mut rig = Self {
-            replicas,
+        Some(Self {
+            replicas: Vec::new(),
             provider,
+            server,
             topic,
             database,
             users: 0,
             events: 0,
             first_partition: 0,
             uses_only_first: false,
-            _properties: properties,
-        };
+            properties,
+        })
+    }
+
+    fn add_replica(&mut self) {
+        let replica = Worker::spawn(
+            program(env!("CARGO_BIN_EXE_example-mail-once"))
+                .env("KAFKA_BROKERS", &self.topic.brokers)
+                .env("KAFKA_GROUP_ID", &self.topic.name)
+                .env("KAFKA_PROPERTIES_FILE", self.properties.path())
+                .env("USERS_TOPIC", &self.topic.name)
+                .env("DATABASE_URL", &self.database.url)
+                .env("MAIL_URL", format!("http://{}/{}", self.server, self.replicas.len()))
+                .env("MAIL_TOKEN", "token")
+                .env("NO_PROXY", "127.0.0.1"),
+        );
+        self.replicas.push(replica);
+    }
+
+    /// Starts the replicas, and waits until each of them reads one partition.
+    async fn start(test: &str) -> Option<Self> {
+        let mut rig = Self::without_replicas(test).await?;
+        for _ in 0..REPLICAS {
+            rig.add_replica();
+        }
         until_async("a mail from each replica", TIMEOUT, async || {
             let users = rig.sign_up(REPLICAS, 0);
             rig.settle().await;
@@ -226,6 +239,47 @@ impl Rig {
         drop(self.replicas);
         self.database.remove().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn other_events_need_no_user_id_but_a_sign_up_does() {
+    let Some(mut rig) = Rig::without_replicas("mail-once-others").await else { return };
+    rig.add_replica();
+    let other = json!({ "type": "invoice.paid", "invoice_id": 7 });
+    rig.publish((0..20).map(|key| (key, other.to_string())));
+    rig.sign_up(1, 0);
+    rig.settle().await;
+    assert_eq!(rig.dead_letters("true").await, 0);
+    assert_no_warnings(&rig.replicas[0]);
+
+    // A producer that renames one of these fields must not lose its mails unnoticed.
+    let without_id = json!({ "type": "user.signed_up", "email": address(1) });
+    let without_type = json!({ "kind": "user.signed_up", "user_id": 2, "email": address(2) });
+    rig.publish([(1, without_id.to_string()), (2, without_type.to_string())]);
+    rig.settle().await;
+    assert_eq!(rig.dead_letters("true").await, 2);
+    rig.assert_one_mail_each();
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn first_start_mails_old_sign_ups_unless_the_group_has_an_offset_after_them() {
+    let Some(mut rig) = Rig::without_replicas("mail-once-first-start").await else { return };
+    let excluded = json!({ "type": "user.signed_up", "user_id": "excluded", "email": "old@example.com" });
+    rig.publish([(0, excluded.to_string())]);
+    // This call waits for the group's coordinator.
+    assert_eq!(rig.topic.committed().unwrap(), [0; REPLICAS]);
+    let mut offsets = TopicPartitionList::new();
+    offsets.add_partition_offset(&rig.topic.name, 0, Offset::Offset(1)).unwrap();
+    let tool: BaseConsumer = rig.topic.client().set("group.id", &rig.topic.name).create().unwrap();
+    tool.commit(&offsets, CommitMode::Sync).unwrap();
+
+    // The other partitions have no offset.
+    rig.sign_up(REPLICAS, 0);
+    rig.add_replica();
+    rig.settle().await;
+    rig.assert_one_mail_each();
+    rig.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

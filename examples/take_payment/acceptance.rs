@@ -1,5 +1,5 @@
 //! Runs two replicas of the recipe on PostgreSQL and Kafka. If the client retries with its key, each charge must have
-//! one order and one event, and a decline must be replayed.
+//! one order and one event. A decline must be replayed, and any other refusal must not.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests report failures by panicking")]
 
@@ -32,6 +32,8 @@ struct Provider {
     /// The card and amount of each charge, by the charge's ID.
     charges: Mutex<BTreeMap<String, (String, i64)>>,
     responds_to_held_cards: watch::Sender<bool>,
+    /// The status with which every call is refused, as after a change to the provider's API.
+    refusal: Mutex<Option<StatusCode>>,
 }
 
 impl Provider {
@@ -52,8 +54,8 @@ async fn charge(
     if card.starts_with("declined") {
         return Err(StatusCode::PAYMENT_REQUIRED);
     }
-    if card.starts_with("unknown") {
-        return Err(StatusCode::BAD_REQUEST);
+    if let Some(status) = *provider.refusal.lock().unwrap() {
+        return Err(status);
     }
     let charge = (card.to_owned(), body["cents"].as_i64().unwrap());
     provider.charges.lock().unwrap().insert(id.clone(), charge);
@@ -211,11 +213,9 @@ async fn duplicates_are_replayed_and_bad_requests_charge_nothing() {
     }
     assert_eq!(shop.provider.calls("good"), count);
 
-    for card in ["declined", "unknown"] {
-        assert_eq!(shop.status(0, &order(card)).await, 402);
-        let replay = shop.send(1, &order(card)).await.unwrap();
-        assert_eq!((replay.status, replay.is_replayed, shop.provider.calls(card)), (402, true, 1));
-    }
+    assert_eq!(shop.status(0, &order("declined")).await, 402);
+    let replay = shop.send(1, &order("declined")).await.unwrap();
+    assert_eq!((replay.status, replay.is_replayed, shop.provider.calls("declined")), (402, true, 1));
 
     // Another customer's request is another order, even with the same key and body.
     let other = shop.send(0, &Request { token: "grace", ..order("good-0") }).await.unwrap();
@@ -230,6 +230,28 @@ async fn duplicates_are_replayed_and_bad_requests_charge_nothing() {
     // PostgreSQL would refuse this text after the charge, on every retry.
     assert_eq!(shop.status(0, &order("bad-item").with("item", "a\0b")).await, 422);
     shop.assert_charges(count + 1).await;
+    drop(replicas);
+    shop.database.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusal_that_is_no_decline_is_logged_and_its_retry_succeeds_after_the_repair() {
+    let Some((shop, mut replicas)) = Shop::start("payment-refusal").await else { return };
+    let mut refused = Vec::new();
+    for status in [400, 422] {
+        *shop.provider.refusal.lock().unwrap() = Some(StatusCode::from_u16(status).unwrap());
+        let request = order(&format!("refused-{status}"));
+        for (index, replica) in replicas.iter_mut().enumerate() {
+            let reply = shop.send(index, &request).await.unwrap();
+            assert_eq!((reply.status, reply.is_replayed), (422, false), "{reply:?}");
+            let line = format!("the provider refused the charge with {status}");
+            replica.until("the refusal in the log", |replica| replica.has_logged(&line));
+        }
+        refused.push(request);
+    }
+    *shop.provider.refusal.lock().unwrap() = None;
+    shop.complete(0, &refused).await;
+    shop.assert_charges(refused.len()).await;
     drop(replicas);
     shop.database.remove().await;
 }

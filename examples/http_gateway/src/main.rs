@@ -5,6 +5,10 @@
 //!   sensor among the readings that the same input stored first.
 //! - The `Destination` is our own, because a webhook destination retries a 400 for three days, which blocks the sensor.
 //!   Here, a refused reading is dead-lettered, and an outage dead-letters nothing.
+//! - A 500 counts as an outage, so **a reading that always gets 500 blocks its sensor** until an operator runs
+//!   `einmal queue dead-letter uplink ID`. The ID is the request's idempotency key.
+//! - **A reading that its sensor repeats after the retention gets a new idempotency key.** If sensors do that, the
+//!   endpoint must deduplicate by the reading's `id`.
 //! - sled's memory grows with its IDs: 256 MB hold two million (`docs/reference/sizing.md`). Ten readings a second for
 //!   one day of retention are 864,000, which leaves memory for a backlog. At twice the rate, halve the retention.
 //! - `commit_interval` cuts the writes at that rate from 13 GB a day to 3 GB (`write_bytes` over 90 seconds, with ten

@@ -7,8 +7,10 @@
 //! - A refusal, such as a 503, allows a retry, so such an outage parks nothing.
 //! - A killed replica parks its calls in flight, which are at most its concurrency of two.
 //! - If the provider hangs, the circuit breaker stops the calls, but each probe parks a message. A replica parks up to
-//!   three before its breaker opens, six while the probe interval doubles, and then one a minute. For three replicas,
-//!   that adds up to about 200 in the first hour. The acceptance test measured 23 in two minutes.
+//!   three before its breaker opens, six while the probe interval doubles, and then one a minute.
+//!
+//! **The first start mails every old sign-up that is still in the topic**, because a new group starts at the earliest
+//! offset. To prevent that, first set the group's offsets with `kafka-consumer-groups.sh --reset-offsets --to-latest`.
 //!
 //! Set `KAFKA_BROKERS`, `KAFKA_GROUP_ID`, `USERS_TOPIC`, `DATABASE_URL`, `MAIL_URL` and `MAIL_TOKEN`.
 //!
@@ -25,10 +27,27 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use einmal_app::format::{Decoded, Event, Format, Undecoded, async_trait};
 use einmal_app::{
-    CircuitBreaker, DurableRetries, Failure, FingerprintPolicy, Json, Kafka, RateLimit, Router, Service,
-    State, Step, Steps, Unknown, handler, store,
+    CircuitBreaker, Delivery, DurableRetries, Failure, FingerprintPolicy, Json, Kafka, RateLimit, Service,
+    State, Step, Steps, handler, store,
 };
+
+/// Skips the other types before they need an ID. With a `Router`, those without a `user_id` would be dead-lettered.
+struct OnlySignUps;
+
+#[async_trait]
+impl Format for OnlySignUps {
+    async fn decode(&self, delivery: &Delivery) -> Result<Decoded, Undecoded> {
+        let Some(payload) = delivery.payload() else { return Ok(Decoded::Skip) };
+        let event: serde_json::Value = serde_json::from_slice(payload).unwrap_or_default();
+        match event.get("type").and_then(serde_json::Value::as_str) {
+            Some("user.signed_up") => Ok(Decoded::One(Event::new(payload.clone()))),
+            Some(_) => Ok(Decoded::Skip),
+            None => Err(Undecoded::Unreadable("it is not a JSON object with a type".to_owned())),
+        }
+    }
+}
 
 #[derive(serde::Deserialize)]
 struct SignedUp {
@@ -99,11 +118,6 @@ async fn main() -> anyhow::Result<()> {
         .build()?;
     let mailer = Mailer { client, url: variable("MAIL_URL")?.parse()?, token: variable("MAIL_TOKEN")? };
 
-    // Let the router skip the other types. A handler or layer that skips them uses up the rate limit.
-    let router = Router::by_json_field("/type")
-        .route("user.signed_up", handler(welcome).with_state(mailer))
-        .unknown(Unknown::Skip);
-
     // After `max_open`, which is five minutes by default, the breaker probes once a second.
     let breaker = CircuitBreaker::default()
         .failures(2)
@@ -112,8 +126,8 @@ async fn main() -> anyhow::Result<()> {
 
     let users = Kafka::from_env()?
         .topic(variable("USERS_TOPIC")?)
+        .format(OnlySignUps)
         // The ID names the user, so a second sign-up event is a duplicate for eight days, whatever else it contains.
-        // Skipped events need these fields too.
         .id_from_fields(["/type", "/user_id"])
         .fingerprint(FingerprintPolicy::Unchecked)
         .order_by_key()
@@ -125,5 +139,5 @@ async fn main() -> anyhow::Result<()> {
         .circuit_breaker(breaker);
 
     let store = store::postgres(variable("DATABASE_URL")?).await?;
-    Service::builder(store).consume(users, router).run().await
+    Service::builder(store).consume(users, handler(welcome).with_state(mailer)).run().await
 }

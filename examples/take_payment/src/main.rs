@@ -6,6 +6,9 @@
 //! The response policy is the default. It replays a decline, but not a 500, so a retry finishes a request that failed
 //! after its charge. `ResponsePolicy::Everything` would replay that 500, and leave the charge without an order.
 //!
+//! Only the provider's 402 is a decline. Its 400 or 422 can be our fault, such as an outdated parameter. That refusal
+//! is logged, and the client gets a 422 that is not stored, so the same key works after the repair.
+//!
 //! After a 409, a 5xx or no response, the client must retry with the same `Idempotency-Key`, within the 24 hours for
 //! which keys are retained. **A client that gives up can leave a charge without an order.** Reconcile the provider's
 //! charges with `orders.charge_id`, and refund the older ones that have no order.
@@ -21,16 +24,18 @@
 //! serde = { version = "1", features = ["derive"] }
 //! serde_json = "1"
 //! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! thiserror = "2"
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tracing = "0.1"
 //! ```
 
 use std::time::Duration;
 
 use anyhow::Context;
-use einmal_app::api::{self, Api, LazyTx, Out};
+use einmal_app::api::{self, Api, DoNotKeep, LazyTx, Out};
 use einmal_app::axum::extract::{Extension, Request, State};
 use einmal_app::axum::{Router, http::StatusCode, middleware::map_request_with_state, routing::post};
-use einmal_app::{Json, Kafka, Message, Service, Steps, store};
+use einmal_app::{Failure, Json, Kafka, Message, Service, Steps, store};
 use serde_json::{Value, json};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgPool, PgTransaction};
@@ -69,6 +74,11 @@ struct Charge {
     id: String,
 }
 
+/// Has only the status, because the provider's response can quote the card.
+#[derive(Debug, thiserror::Error)]
+#[error("the provider refused the charge with {0}")]
+struct Refused(u16);
+
 async fn authenticate(State(pool): State<PgPool>, mut request: Request) -> api::Result<Request> {
     let header = request.headers().get("authorization");
     let token = header.and_then(|header| header.as_bytes().strip_prefix(b"Bearer "));
@@ -78,8 +88,8 @@ async fn authenticate(State(pool): State<PgPool>, mut request: Request) -> api::
     Ok(request)
 }
 
-/// Returns `None` if the provider refuses the card or the amount.
-async fn charge(app: &App, order: &Order, key: &str) -> anyhow::Result<Option<Charge>> {
+/// Returns `None` if the provider declines the card.
+async fn charge(app: &App, order: &Order, key: &str) -> Result<Option<Charge>, Failure> {
     let request = app.client.post(&app.charges_url).bearer_auth(&app.charges_secret);
     let body = json!({ "card": order.card, "cents": order.cents });
     let response = request.header("idempotency-key", key).json(&body).send().await;
@@ -87,9 +97,11 @@ async fn charge(app: &App, order: &Order, key: &str) -> anyhow::Result<Option<Ch
     let response = response.map_err(reqwest::Error::without_url)?;
     match response.status().as_u16() {
         200..=299 => Ok(Some(response.json().await.map_err(reqwest::Error::without_url)?)),
-        // Only a definite refusal is a result. After a timeout or a 5xx, the card may have been charged.
-        400 | 402 | 422 => Ok(None),
-        status => anyhow::bail!("the provider responded with {status}"),
+        402 => Ok(None),
+        // A step stores its result but not its error, so a retry calls the provider again.
+        status @ (400 | 422) => Err(Refused(status).into()),
+        // After a timeout or a 5xx, the card may have been charged.
+        status => Err(Failure::retry(format!("the provider responded with {status}"))),
     }
 }
 
@@ -107,8 +119,15 @@ async fn place_order(
         return Err(api::Error::respond((StatusCode::UNPROCESSABLE_ENTITY, "invalid order")));
     }
     // `step.key()` is the same on every retry and replica, and differs between customers.
-    let charged = steps.run("charge", async |step| charge(&app, &order, step.key()).await).await?;
-    let Some(charged) = charged else {
+    let charged = steps.run("charge", async |step| charge(&app, &order, step.key()).await).await;
+    if let Err(error) = &charged
+        && let Some(refused) = error.downcast_ref::<Refused>()
+    {
+        tracing::error!("{refused}");
+        let response = (StatusCode::UNPROCESSABLE_ENTITY, Extension(DoNotKeep), "payment not accepted");
+        return Err(api::Error::respond(response));
+    }
+    let Some(charged) = charged? else {
         // This response is replayed, so the client needs a new key to try another card.
         return Err(api::Error::respond((StatusCode::PAYMENT_REQUIRED, "card declined")));
     };
