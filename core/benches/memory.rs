@@ -1,6 +1,7 @@
 //! Measures the anonymous resident memory of an embedded store as it fills with random UUIDs, and after a restart.
 //!
-//! The arguments are the engine, the cache in MiB, and the numbers of IDs at which to measure. It needs Linux.
+//! The arguments are the engine, the cache in MiB, and the numbers of IDs at which to measure. `EINMAL_BENCH_LOG_MIB`
+//! sets the size of the write-ahead log. It needs Linux.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -18,6 +19,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 const USAGE: &str = "pass an engine, the cache in MiB, and numbers of IDs, such as `sled 2 90000 900000`";
 /// Names the store in the child process that measures the restart.
 const STORE_VARIABLE: &str = "EINMAL_BENCH_STORE";
+const LOG_VARIABLE: &str = "EINMAL_BENCH_LOG_MIB";
 /// The number of further IDs that the restarted process stores before it measures.
 const IDS_AFTER_RESTART: u64 = 50_000;
 const CONCURRENCY: usize = 256;
@@ -56,7 +58,10 @@ async fn measure<E: Engine>(cache_mib: u64, counts: &[u64]) -> Result<()> {
 }
 
 async fn open<E: Engine>(path: &Path, cache_mib: u64) -> Result<Idempotent<EmbeddedStore<E>>> {
-    let config = EmbeddedConfig::builder(path).cache_bytes(cache_mib << 20);
+    let mut config = EmbeddedConfig::builder(path).cache_bytes(cache_mib << 20);
+    if let Ok(log_mib) = std::env::var(LOG_VARIABLE) {
+        config = config.log_bytes(log_mib.parse::<u64>()? << 20);
+    }
     let config = config.max_keys(usize::MAX).max_keys_per_scope(usize::MAX).build()?;
     let policy = Policy::builder().retention(Duration::from_hours(8 * 24)).build()?;
     let settings = Settings::new(Scope::new("readings")?).policy(policy);
@@ -72,11 +77,15 @@ async fn store_ids<E: Engine>(once: &Idempotent<EmbeddedStore<E>>, count: u64) -
 }
 
 fn report(when: &str) -> Result<()> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let mib = |name: &str| -> Result<u64> {
-        let value = status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
-        Ok(value.ok_or("/proc/self/status lacks a field")?.parse::<u64>()? >> 10)
-    };
-    println!("{when}: {} MiB anonymous, {} MiB resident at the peak", mib("RssAnon:")?, mib("VmHWM:")?);
+    let anonymous = read_field("/proc/self/status", "RssAnon:")? >> 10;
+    let peak = read_field("/proc/self/status", "VmHWM:")? >> 10;
+    let written = read_field("/proc/self/io", "write_bytes:")? >> 20;
+    println!("{when}: {anonymous} MiB anonymous, {peak} MiB resident at the peak, {written} MiB written");
     Ok(())
+}
+
+fn read_field(file: &str, name: &str) -> Result<u64> {
+    let text = std::fs::read_to_string(file)?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+    Ok(value.ok_or_else(|| format!("{file} lacks {name}"))?.parse()?)
 }
