@@ -122,7 +122,7 @@ pub enum Enqueued {
 /// - A worker that is paused, rate-limited or behind an open circuit breaker takes only what it may start.
 /// - With `Unknown::Retry`, a job that one worker has no route for goes to another.
 /// - On graceful shutdown, a worker hands back its jobs immediately. After a crash, the jobs that it had taken wait
-///   until its 30-second lease expires.
+///   until its lease expires, by default after 30 seconds.
 ///
 /// # Examples
 ///

@@ -47,6 +47,7 @@ pages! {
     readme: "../../../README.md",
     index: "../../../docs/README.md",
     tutorial: "../../../docs/tutorial.md",
+    your_job: "../../../docs/your-job.md",
     concepts_how_it_works: "../../../docs/concepts/how-it-works.md",
     concepts_guarantees: "../../../docs/concepts/guarantees.md",
     concepts_message_ids: "../../../docs/concepts/message-ids.md",

@@ -116,11 +116,12 @@ fn each_example_is_a_short_program_with_a_command_in_the_index() {
 #[test]
 fn readme_and_manual_lead_to_each_recipe() {
     let recipes: Vec<_> = examples().into_iter().filter(|example| is_recipe(&example.folder)).collect();
-    assert!(recipes.len() >= 6);
+    assert!(recipes.len() >= 9);
     for page in ["README.md", "docs/README.md"] {
         let text = read(&root().join(page));
         let table =
             text.split("\n## ").find(|section| section.starts_with("What do you want to do?")).unwrap();
+        assert!(table.contains("your-job.md)"), "{page} does not lead to the page of questions");
         for Example { folder, .. } in &recipes {
             assert!(table.contains(&format!("examples/{folder}/src/main.rs)")), "{page} lacks {folder}");
         }

@@ -15,6 +15,7 @@ mod installing;
 mod listings;
 mod settings;
 mod shared_features;
+mod your_job;
 
 use std::path::{Path, PathBuf};
 
@@ -118,7 +119,7 @@ fn guides_need_only_einmal_app() {
     let mut found = Vec::new();
     for page in manual().into_iter().chain([root().join("README.md")]) {
         let is_guide = page.parent().unwrap().ends_with("guides")
-            || ["README.md", "tutorial.md"].iter().any(|name| page.ends_with(name));
+            || ["README.md", "tutorial.md", "your-job.md"].iter().any(|name| page.ends_with(name));
         for line in read(&page).lines() {
             if line.contains("einmal_app::einmal")
                 || is_guide && (names_other_crate(line) || line.contains("Service::new("))

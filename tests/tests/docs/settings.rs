@@ -1,5 +1,5 @@
 //! Checks every default in the tables of the settings page against the code. A row that is neither checked here nor
-//! listed in [`UNCHECKED`] fails the test.
+//! listed in [`UNCHECKED`] fails the test. The page of questions repeats a few defaults, which are checked too.
 
 mod page;
 mod values;
@@ -8,12 +8,12 @@ use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::{DeliveryPolicy, Destination};
 use einmal::store::embedded::StoreFormat;
-use einmal::worker::DurableRetries;
+use einmal::worker::{CircuitBreaker, DurableRetries};
 use einmal::{FjallConfig, MemoryStore, Mode, Policy, SledConfig};
 use einmal_amqp::AmqpConfig;
 use einmal_app::{Bytes, Consumer, Jobs, Service, handler};
 use einmal_http::webhook::WebhookDestination;
-use einmal_http::{Accept, IdempotencyLayer};
+use einmal_http::{Accept, IdempotencyLayer, IdempotencyLayerBuilder};
 use einmal_kafka::KafkaConfig;
 use einmal_mqtt::MqttDestination;
 use einmal_nats::NatsConfig;
@@ -57,6 +57,27 @@ async fn every_default_matches_the_code() {
     long_operations(&mut page);
     let problems = page.problems(UNCHECKED);
     assert!(problems.is_empty(), "docs/reference/settings.md:\n{}", problems.join("\n"));
+}
+
+#[tokio::test]
+async fn defaults_on_the_page_of_questions_match_the_code() {
+    let policy = DEFAULTS.resolve(Policy::default());
+    let worker = worker_in_service().await.get("chosen");
+    let expected = [
+        vec![time(policy.time_limit()), worker.get("worker").time("drain")],
+        vec![
+            Fields::of(&DurableRetries::default()).time("period"),
+            Fields::of(&CircuitBreaker::default()).time("max_open"),
+        ],
+        vec![time(policy.max_age())],
+        vec![time(policy.rules().retention), route_in_service().time("retention")],
+        vec![],
+        vec![],
+        vec![kafka_config().text("auto.offset.reset")],
+        vec![worker.text("rate").to_lowercase()],
+        vec![],
+    ];
+    assert_eq!(crate::your_job::defaults(), expected);
 }
 
 /// Returns the settings that a starting service gives to a consumer's worker.
@@ -122,10 +143,14 @@ fn retries(page: &mut Page) {
         .row("dead_letter_holds_key", durable.switch("dead_letter_holds_key"));
 }
 
-fn kafka(page: &mut Page) {
+fn kafka_config() -> Fields {
     let mut client = rdkafka::ClientConfig::new();
     client.set("bootstrap.servers", ADDRESS).set("group.id", "ledger");
-    let config = Fields::of(&KafkaConfig::builder(client).topics(["payments"]).build().unwrap());
+    Fields::of(&KafkaConfig::builder(client).topics(["payments"]).build().unwrap())
+}
+
+fn kafka(page: &mut Page) {
+    let config = kafka_config();
     page.table("Kafka")
         .row("drain", config.time("drain"))
         .row("commit_every", config.time("commit_every"))
@@ -243,15 +268,21 @@ fn queues(page: &mut Page) {
         .row("Outbox::total", outbox.bound("total"));
 }
 
+fn route_builder() -> IdempotencyLayerBuilder {
+    IdempotencyLayer::builder(MemoryStore::default()).in_service(&DEFAULTS, Some(&Outbox::new(["receipts"])))
+}
+
+fn route_in_service() -> Fields {
+    Fields::of(&route_builder().unscoped().build().unwrap())
+}
+
 fn routes(page: &mut Page) {
-    let outbox = Outbox::new(["receipts"]);
-    let builder = IdempotencyLayer::builder(MemoryStore::default()).in_service(&DEFAULTS, Some(&outbox));
-    let layer = Fields::of(&builder.clone().unscoped().build().unwrap());
+    let layer = route_in_service();
     let fingerprint = layer.get("fingerprint");
     let is_complete = ["method", "path", "query"].iter().all(|part| fingerprint.is_on(part))
         && fingerprint.text("body") == "Bytes";
     page.table("Api::configure")
-        .row("scope", either(builder.build().is_err(), "Required", "Optional"))
+        .row("scope", either(route_builder().build().is_err(), "Required", "Optional"))
         .row("responses", layer.text("responses"))
         .row("on_error_response", layer.text("on_error_response"))
         .row("retention", layer.time("retention"))
