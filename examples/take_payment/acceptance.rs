@@ -238,12 +238,12 @@ async fn duplicates_are_replayed_and_bad_requests_charge_nothing() {
 async fn refusal_that_is_no_decline_is_logged_and_its_retry_succeeds_after_the_repair() {
     let Some((shop, mut replicas)) = Shop::start("payment-refusal").await else { return };
     let mut refused = Vec::new();
-    for status in [400, 422] {
+    for status in [400, 401, 403, 404, 422] {
         *shop.provider.refusal.lock().unwrap() = Some(StatusCode::from_u16(status).unwrap());
         let request = order(&format!("refused-{status}"));
         for (index, replica) in replicas.iter_mut().enumerate() {
             let reply = shop.send(index, &request).await.unwrap();
-            assert_eq!((reply.status, reply.is_replayed), (422, false), "{reply:?}");
+            assert_eq!((reply.status, reply.is_replayed), (424, false), "{reply:?}");
             let line = format!("the provider refused the charge with {status}");
             replica.until("the refusal in the log", |replica| replica.has_logged(&line));
         }

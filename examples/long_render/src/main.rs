@@ -72,7 +72,7 @@ impl Storage {
         }
     }
 
-    /// Tries for about a minute, because a retry of the job would repeat the render.
+    /// Tries several times, because a retry of the job would repeat the render.
     async fn upload(&self, file: &str, content: Bytes) -> Result<(), Failure> {
         let mut pauses = [1, 2, 4, 8, 16, 32].into_iter();
         loop {
@@ -130,7 +130,9 @@ async fn render(
     let content = tokio::task::spawn_blocking(move || render_frames(&scene, &cancelled)).await??;
     // The name is the same on every attempt. Unlike the command's ID, it is safe in a URL.
     let file = context.downstream_key("file", 64)?;
-    storage.upload(&file, content).await?;
+    // Uploads that hang would otherwise reach the job's time limit, which counts as an attempt.
+    let upload = tokio::time::timeout(Duration::from_mins(5), storage.upload(&file, content));
+    upload.await.map_err(Failure::unavailable)??;
     context.send(Message::to(events).json(&Rendered { id: command.id, file })?)?;
     Ok(())
 }

@@ -34,7 +34,7 @@ const SCHEMA: &str = "SELECT pg_advisory_xact_lock(hashtext('stock'));
     CREATE TABLE IF NOT EXISTS public.stock (
         sku text PRIMARY KEY,
         version bigint NOT NULL,
-        quantity integer NOT NULL CONSTRAINT not_negative CHECK (quantity >= 0)
+        quantity integer NOT NULL CONSTRAINT stock_quantity_check CHECK (quantity >= 0)
     )";
 
 // One statement compares and writes. A `SELECT` before an `UPDATE` would race with a retry or a redrive.
@@ -84,7 +84,8 @@ async fn main() -> anyhow::Result<()> {
         .order_by_key()
         .durable_retries(DurableRetries::default().overtake(true));
     // A change has the whole quantity, so no retry can satisfy this constraint. With "subtract 5", don't name it.
-    let apply = handler(apply).with_state(low_stock.clone()).classify(reject_bad_data(&["not_negative"]));
+    let apply =
+        handler(apply).with_state(low_stock.clone()).classify(reject_bad_data(&["stock_quantity_check"]));
     Service::builder(store::inbox(pool).await?)
         .consume(changes, apply)
         .destination(&low_stock, kafka.destination(&low_stock)?)

@@ -5,8 +5,9 @@
 //! - An invalid change is dead-lettered, and its row continues. A table remembers each row's newest version, also
 //!   after a deletion, so that a redrive skips a change that is stale by then.
 //! - The version is the Kafka offset, because a snapshot's LSN can be missing or above that of a later change. The
-//!   format skips the changes that a restarted connector resends. **If you recreate the topic or add partitions,
-//!   first drain the topic, resolve its dead letters and empty `mirrored`**, or new changes count as stale.
+//!   format skips the changes that a restarted connector resends. **Before you recreate the topic, add partitions or
+//!   switch clusters, stop the connector, drain the topic, resolve its dead letters and empty `mirrored`.** Otherwise,
+//!   new changes count as stale.
 //! - The handler paces its own calls, because `rate_limit` counts messages. That needs **one replica**, so stop the old
 //!   process before you start the new one.
 //! - After an outage, `order_by_key()` would retry each row in a call of its own. So each partition runs in order, and

@@ -6,11 +6,11 @@
 //! The response policy is the default. It replays a decline, but not a 500, so a retry finishes a request that failed
 //! after its charge. `ResponsePolicy::Everything` would replay that 500, and leave the charge without an order.
 //!
-//! Only the provider's 402 is a decline. Its 400 or 422 can be our fault, such as an outdated parameter. That refusal
-//! is logged, and the client gets a 422 that is not stored, so the same key works after the repair.
+//! Only the provider's 402 is a decline. Its other refusals can be our fault, such as an outdated parameter. They are
+//! logged, and the client gets a 424 that is not stored, so the same key works after the repair.
 //!
-//! After a 409, a 5xx or no response, the client must retry with the same `Idempotency-Key`, within the 24 hours for
-//! which keys are retained. **A client that gives up can leave a charge without an order.** Reconcile the provider's
+//! After a 409, a 424, a 5xx or no response, the client must retry with the same `Idempotency-Key`, within the 24 hours
+//! for which keys are retained. **A client that gives up can leave a charge without an order.** Reconcile the provider's
 //! charges with `orders.charge_id`, and refund the older ones that have no order.
 //!
 //! Set `DATABASE_URL`, `KAFKA_BROKERS`, `ORDERS_TOPIC`, `LISTEN`, and the provider's `CHARGES_URL` and
@@ -99,7 +99,7 @@ async fn charge(app: &App, order: &Order, key: &str) -> Result<Option<Charge>, F
         200..=299 => Ok(Some(response.json().await.map_err(reqwest::Error::without_url)?)),
         402 => Ok(None),
         // A step stores its result but not its error, so a retry calls the provider again.
-        status @ (400 | 422) => Err(Refused(status).into()),
+        status @ (400 | 401 | 403 | 404 | 422) => Err(Refused(status).into()),
         // After a timeout or a 5xx, the card may have been charged.
         status => Err(Failure::retry(format!("the provider responded with {status}"))),
     }
@@ -124,7 +124,7 @@ async fn place_order(
         && let Some(refused) = error.downcast_ref::<Refused>()
     {
         tracing::error!("{refused}");
-        let response = (StatusCode::UNPROCESSABLE_ENTITY, Extension(DoNotKeep), "payment not accepted");
+        let response = (StatusCode::FAILED_DEPENDENCY, Extension(DoNotKeep), "payment not accepted");
         return Err(api::Error::respond(response));
     }
     let Some(charged) = charged? else {
@@ -167,6 +167,7 @@ async fn main() -> anyhow::Result<()> {
         .configure(|layer| layer.lease(Duration::from_secs(10)));
     Service::builder(store::inbox(pool).await?)
         .api_in_tx(api)
+        // Named after its topic, because services that share a store and a name deliver each other's messages.
         .destination(&topic, Kafka::from_env()?.destination(&topic)?)
         .serve(var("LISTEN")?, Router::new())
         .run()

@@ -64,7 +64,7 @@ async fn defaults_on_the_page_of_questions_match_the_code() {
     let policy = DEFAULTS.resolve(Policy::default());
     let worker = worker_in_service().await.get("chosen");
     let expected = [
-        vec![time(policy.time_limit()), worker.get("worker").time("drain")],
+        vec![time(policy.time_limit()), worker.get("worker").time("drain"), kafka_config().time("drain")],
         vec![
             Fields::of(&DurableRetries::default()).time("period"),
             Fields::of(&CircuitBreaker::default()).time("max_open"),

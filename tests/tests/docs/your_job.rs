@@ -2,26 +2,28 @@
 
 use std::time::Duration;
 
-use einmal_app::api::Api;
-use einmal_app::{Context, DurableRetries, Kafka, Policy, RateLimit, Timestamp};
+use einmal_app::api::{Api, ResponsePolicy};
+use einmal_app::{Context, DurableRetries, Kafka, Policy, RateLimit};
 
 use crate::{read, root};
 
 /// Has every line of the page that is only code.
 #[expect(dead_code, reason = "it only has to compile")]
 #[rustfmt::skip]
-fn lines(kafka: &Kafka, api: Api, context: &Context, launch: Timestamp) -> anyhow::Result<()> {
+fn lines(kafka: &Kafka, api: Api, context: &Context, launch_micros: u64) -> anyhow::Result<()> {
     let policy = Policy::builder();
     let policy = policy.time_limit(Duration::from_mins(20));
     let policy = policy.max_age(Duration::from_hours(30 * 24));
     let policy = policy.retention(Duration::from_hours(30 * 24));
-    let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?);
-    let consumer = consumer.durable_retries(DurableRetries::default().period(Duration::from_hours(72)));
-    let consumer = consumer.order_by_key().durable_retries(DurableRetries::default().dead_letter_holds_key(true));
+    let retries = DurableRetries::default();
+    let retries = retries.period(Duration::from_hours(72));
+    let retries = retries.dead_letter_holds_key(true);
+    let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?).durable_retries(retries);
+    let consumer = consumer.order_by_key();
     let consumer = consumer.rate_limit(RateLimit::per_second(10));
-    let api = api.configure(|layer| layer.retention(Duration::from_hours(30 * 24)));
+    let api = api.configure(|layer| layer.retention(Duration::from_hours(30 * 24)).responses(ResponsePolicy::SuccessOnly));
     let key = context.downstream_key("payout", 64)?;
-    let is_old = context.delivery().sent_at().is_some_and(|at| at < launch);
+    let is_old = context.delivery().sent_at().is_some_and(|at| at.as_micros() < launch_micros);
     let [orders, refunds] = [kafka.subscribe("orders", "audit-orders"), kafka.subscribe("refunds", "audit-refunds")];
     drop((consumer, api, key, is_old, orders, refunds));
     Ok(())
