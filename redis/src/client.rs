@@ -60,6 +60,8 @@ use crate::keys::{Keys, slot};
 
 /// How many times a call is sent before its error is returned.
 const MAX_TRIES: u32 = 6;
+/// How many of those tries may find their link broken, silent or connected to a replica.
+const MAX_STALE_TRIES: u32 = 3;
 /// The delay before a retry while the call's slot is migrating.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a receipt is retained, as a multiple of `timeout`. A receipt is a key that stores a call's reply, so that
@@ -87,6 +89,21 @@ pub(crate) struct Client {
     /// Whether the store reported itself as durable when it connected.
     is_durable: bool,
     has_started: bool,
+}
+
+/// A try that has failed, and the route that it took.
+struct FailedTry {
+    topology: Arc<Topology>,
+    failure: CallError,
+    /// `None` if the link could not be opened.
+    link: Option<Arc<Link>>,
+}
+
+/// The node to which a server has redirected a call.
+struct Redirect {
+    endpoint: Endpoint,
+    /// Whether it is an `ASK` redirect, which applies only to this call.
+    is_ask: bool,
 }
 
 impl Client {
@@ -211,7 +228,7 @@ impl Client {
         if let Some((topology, link)) = self.cached_route(slot) {
             match self.confirmed(&link, send(Arc::clone(&link), false).await).await {
                 Ok(response) => return Ok(response),
-                Err(failure) => first = Some((topology, failure, Some(link))),
+                Err(failure) => first = Some(FailedTry { topology, failure, link: Some(link) }),
             }
         }
         // Boxed, so that the retry loop does not enlarge the future of every call.
@@ -243,56 +260,81 @@ impl Client {
         &self,
         slot: u16,
         send: impl Fn(Arc<Link>, bool) -> F,
-        mut first: Option<(Arc<Topology>, CallError, Option<Arc<Link>>)>,
+        mut first: Option<FailedTry>,
     ) -> Result<T, CallError> {
-        // `redirect` is the node that the call was redirected to, and whether that was a one-time `ASK` redirect.
         let mut redirect = None;
         let mut tries = 0;
         let mut stale_tries = 0;
         loop {
-            let (topology, failure, link) = match first.take() {
-                Some(failed) => failed,
-                None => {
-                    let topology = self.topology().await?;
-                    let (is_ask_redirect, endpoint) = match &redirect {
-                        Some((endpoint, is_ask_redirect)) => (*is_ask_redirect, endpoint),
-                        None => {
-                            (false, topology.primary(slot).inspect_err(|_| self.topology.forget(&topology))?)
-                        }
-                    };
-                    match self.link(endpoint, &topology).await {
-                        Ok(link) => {
-                            match self.confirmed(&link, send(Arc::clone(&link), is_ask_redirect).await).await
-                            {
-                                Ok(response) => return Ok(response),
-                                Err(failure) => (topology, failure, Some(link)),
-                            }
-                        }
-                        Err(failure) => (topology, failure, None),
-                    }
-                }
+            let result = match first.take() {
+                Some(failed) => Err(failed),
+                None => self.try_once(slot, redirect.as_ref(), &send).await?,
             };
+            let FailedTry { topology, failure, link } = match result {
+                Ok(response) => return Ok(response),
+                Err(failed) => failed,
+            };
+            tries += 1;
             let is_stale = matches!(failure.cause, Cause::Disconnected | Cause::Timeout | Cause::Replica);
-            link.iter().filter(|_| is_stale).for_each(|link| link.close());
+            if is_stale {
+                stale_tries += 1;
+                if let Some(link) = &link {
+                    link.close();
+                }
+            }
             if (is_stale || failure.cause == Cause::Moved) && !failure.is_cached {
                 self.topology.forget(&topology);
             }
-            (tries, stale_tries) = (tries + 1, stale_tries + u32::from(is_stale));
-            redirect = match (&failure.cause, &link) {
-                _ if tries == MAX_TRIES || stale_tries > 2 => return Err(failure),
-                (Cause::Ask(other), _) => Some((other.clone(), true)),
-                // Follow the redirect directly, because the node that reports the topology may not know of the move
-                // yet.
-                (Cause::Moved, Some(_)) => failure.moved_to.map(|other| (*other, false)),
-                (Cause::NoScript, Some(link)) => link.load_scripts().await.map(|()| redirect)?,
-                (Cause::TryAgain, _) => {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    None
-                }
-                // The call has not run, or is safe to run twice.
-                (Cause::Moved | Cause::Replica | Cause::Disconnected, _) => None,
-                _ => return Err(failure),
-            };
+            if tries == MAX_TRIES || stale_tries == MAX_STALE_TRIES {
+                return Err(failure);
+            }
+            redirect = Self::prepare_retry(failure, link.as_deref(), redirect).await?;
+        }
+    }
+
+    /// Sends a call to the node of `redirect`, or else to the primary of `slot`. The outer error means that there is no
+    /// route, so that a retry can't help.
+    async fn try_once<T, F: Future<Output = Result<T, CallError>>>(
+        &self,
+        slot: u16,
+        redirect: Option<&Redirect>,
+        send: &impl Fn(Arc<Link>, bool) -> F,
+    ) -> Result<Result<T, FailedTry>, CallError> {
+        let topology = self.topology().await?;
+        let endpoint = match redirect {
+            Some(redirect) => &redirect.endpoint,
+            None => topology.primary(slot).inspect_err(|_| self.topology.forget(&topology))?,
+        };
+        let link = match self.link(endpoint, &topology).await {
+            Ok(link) => link,
+            Err(failure) => return Ok(Err(FailedTry { topology, failure, link: None })),
+        };
+        let is_ask = redirect.is_some_and(|redirect| redirect.is_ask);
+        let response = send(Arc::clone(&link), is_ask).await;
+        let response = self.confirmed(&link, response).await;
+        Ok(response.map_err(|failure| FailedTry { topology, failure, link: Some(link) }))
+    }
+
+    /// Returns the redirect for the next try, if it has one, or `failure` if the call must not be sent again.
+    async fn prepare_retry(
+        failure: CallError,
+        link: Option<&Link>,
+        previous: Option<Redirect>,
+    ) -> Result<Option<Redirect>, CallError> {
+        match (&failure.cause, link) {
+            (Cause::Ask(other), _) => Ok(Some(Redirect { endpoint: other.clone(), is_ask: true })),
+            // Follow the redirect directly, because the node that reports the topology may not know of the move yet.
+            (Cause::Moved, Some(_)) => {
+                Ok(failure.moved_to.map(|other| Redirect { endpoint: *other, is_ask: false }))
+            }
+            (Cause::NoScript, Some(link)) => link.load_scripts().await.map(|()| previous),
+            (Cause::TryAgain, _) => {
+                tokio::time::sleep(RETRY_DELAY).await;
+                Ok(None)
+            }
+            // The call has not run, or is safe to run twice.
+            (Cause::Moved | Cause::Replica | Cause::Disconnected, _) => Ok(None),
+            _ => Err(failure),
         }
     }
 

@@ -50,25 +50,25 @@ async fn render(context: RequestContext) -> PageResult {
     };
     waiting.retain(|(key, _)| keys.iter().all(|listed| listed.key != *key));
 
-    let dead_letter_keys = found.iter().map(|dead_letter| dead_letter.key.as_ref());
-    let waiting_keys = waiting.iter().map(|(key, _)| Some(key));
-    let all: BTreeSet<_> =
-        keys.iter().map(|key| Some(&key.key)).chain(dead_letter_keys).chain(waiting_keys).collect();
-    if let (Some(Some(key)), 1, None) = (all.first(), all.len(), &next_page_link) {
+    // `None` stands for the dead letters without a key, which have no page to redirect to.
+    let mut matches: BTreeSet<Option<&DedupKey>> = keys.iter().map(|listed| Some(&listed.key)).collect();
+    matches.extend(found.iter().map(|dead_letter| dead_letter.key.as_ref()));
+    matches.extend(waiting.iter().map(|(key, _)| Some(key)));
+    let has_next_page = next_page_link.is_some();
+    let is_only_match = matches.len() == 1 && !has_next_page;
+    if is_only_match && let Some(key) = matches.first().copied().flatten() {
         return redirect_to(key);
     }
-    let if_empty = match next_page_link {
-        _ if !waiting.is_empty() => "No record has this ID yet.",
-        None if found.is_empty() && !unread_queues.is_empty() => {
-            "No match so far. Some queues are too long to search here, and `einmal get --all-scopes` reads all of them."
-        }
-        Some(_) if !found.is_empty() => "Other scopes may have this ID too.",
-        None if !found.is_empty() => "Only dead letters have this ID.",
-        Some(_) => "No match so far. Keep searching in rarely used scopes, or enter a scope.",
-        None if context.query.get("id").is_some_and(|id| id.trim() != id) => {
-            "No message has this ID. Note that it begins or ends with a space."
-        }
-        None => "No message has this ID. It never arrived, or its retention has expired.",
+
+    // The list of records shows this text if it is empty.
+    let if_empty = if !waiting.is_empty() {
+        "No record has this ID yet."
+    } else if found.is_empty() {
+        explain_no_match(&context, has_next_page, !unread_queues.is_empty())
+    } else if has_next_page {
+        "Other scopes may have this ID too."
+    } else {
+        "Only dead letters have this ID."
     };
     let body = html! {
         h1 { "Search" }
@@ -95,4 +95,17 @@ async fn render(context: RequestContext) -> PageResult {
         }
     };
     Ok(context.page("Search", "", &body))
+}
+
+/// Says why nothing was found. An incomplete search comes first, because the message may then still exist.
+fn explain_no_match(context: &RequestContext, has_next_page: bool, has_unread_queues: bool) -> &'static str {
+    if has_next_page {
+        "No match so far. Keep searching in rarely used scopes, or enter a scope."
+    } else if has_unread_queues {
+        "No match so far. Some queues are too long to search here, and `einmal get --all-scopes` reads all of them."
+    } else if context.query.get("id").is_some_and(|id| id.trim() != id) {
+        "No message has this ID. Note that it begins or ends with a space."
+    } else {
+        "No message has this ID. It never arrived, or its retention has expired."
+    }
 }

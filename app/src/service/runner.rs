@@ -29,7 +29,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Kubernetes sends SIGTERM while it is still removing the pod from its load balancers.
 const KUBERNETES_DELAY: Duration = Duration::from_secs(5);
 
-/// The shutdown timeout, and the share of it after which each step must have ended.
+// The shares of the shutdown timeout. The remaining 20% are for storing the last outcomes and settling their messages.
+/// For the running handlers.
+const DRAIN_PERCENT: u32 = 60;
+/// For sending what those handlers have put into the outbox.
+const RELAY_PERCENT: u32 = 12;
+/// For closing the store.
+const STORE_PERCENT: u32 = 8;
+
+/// The shutdown timeout, and the time after the signal at which each step must have ended.
+///
+/// With the default timeout, the steps end after these numbers of seconds:
+///
+/// | step | method | no delay | a delay of 5 s |
+/// |---|---|---|---|
+/// | HTTP servers take no more requests | `delay` | 0 | 5 |
+/// | Mounted routes take no more requests | `mounted` | 12.5 | 14.5 |
+/// | Consumers cancel their handlers | `drain` | 15 | 15 |
+/// | HTTP servers stop waiting for their handlers | `delay` + `drain` | 15 | 20 |
+/// | Consumers, servers and tasks have stopped | `intake` | 20 | 22 |
+/// | The relay has stopped | `relay` | 23 | 24 |
+/// | The store is closed | `timeout` | 25 | 25 |
 #[derive(Clone, Copy)]
 pub(super) struct Deadline {
     timeout: Duration,
@@ -61,7 +81,7 @@ impl Deadline {
     }
 
     pub(super) fn drain(self) -> Duration {
-        self.timeout * 60 / 100
+        self.timeout * DRAIN_PERCENT / 100
     }
 
     /// When mounted routes refuse new requests at the latest, which leaves their last request half of the drain period.
@@ -69,12 +89,20 @@ impl Deadline {
         self.intake().saturating_sub(self.drain() / 2)
     }
 
+    /// When the parts that take in work must have stopped, which leaves the relay its time.
     fn intake(self) -> Duration {
-        self.timeout * 80 / 100 + self.delay * 2 / 5
+        self.relay() - self.time_for_late_step(RELAY_PERCENT)
     }
 
+    /// When the relay must have stopped, which leaves the store its time.
     fn relay(self) -> Duration {
-        self.timeout * 92 / 100 + self.delay / 5
+        self.timeout - self.time_for_late_step(STORE_PERCENT)
+    }
+
+    /// The delay postpones the servers' drain, so the two last steps each give up a fifth of it. The rest comes out of
+    /// the time between that drain and `intake`.
+    fn time_for_late_step(self, percent: u32) -> Duration {
+        (self.timeout * percent / 100).saturating_sub(self.delay / 5)
     }
 }
 

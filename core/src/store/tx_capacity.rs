@@ -23,6 +23,8 @@ use crate::message::id::DedupKey;
 /// For how many requests and grants a partition lets those that hold fewer slots go first. The limit keeps a few
 /// hanging keys from stopping their partition.
 const MAX_PASSING: u64 = 128;
+/// No slot is reserved out of fewer than this many, so that a consumer can still use two.
+const MIN_SLOTS_TO_RESERVE: usize = 3;
 
 /// Limits the open transactions of one pool. A free slot goes to the waiting consumer that holds the fewest. Under
 /// `order_by_key`, the same applies to its partitions, and those that hold equally many take turns.
@@ -107,6 +109,16 @@ struct Waiter {
     is_successor: bool,
 }
 
+/// The waiter with the lowest rank gets the next slot. The fields are compared in their order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    held_by_consumer: usize,
+    /// Includes the slots that are promised to the partition. It is 0 after [`MAX_PASSING`] events without a grant.
+    held_by_partition: usize,
+    /// The event since which the partition has waited, or the waiter itself if it has no partition.
+    since: u64,
+}
+
 type AnyClaim = Arc<dyn Any + Send + Sync>;
 
 /// One consumer's part of a pool.
@@ -163,21 +175,23 @@ impl State {
         }
     }
 
-    /// The waiter with the lowest rank is next, once the slot `ending` is free.
-    fn rank(&self, waiter: &Waiter, ending: Option<&TxSlot>) -> (usize, usize, u64) {
-        let (held, since) = match waiter.partition.and_then(|id| self.partitions.get(&id)) {
-            Some(partition) => {
-                let ends = ending.is_some_and(|slot| slot.partition == waiter.partition);
-                (partition.held + partition.promised - usize::from(ends), partition.since)
+    /// Returns the rank that `waiter` has once the slot `ending` is free.
+    fn rank(&self, waiter: &Waiter, ending: Option<&TxSlot>) -> Rank {
+        let mut rank =
+            Rank { held_by_consumer: waiter.share.held(), held_by_partition: 0, since: waiter.since };
+        if ending.is_some_and(|slot| slot.share.is(&waiter.share)) {
+            rank.held_by_consumer -= 1;
+        }
+        let Some(partition) = waiter.partition.and_then(|id| self.partitions.get(&id)) else { return rank };
+        rank.since = partition.since;
+        let is_overdue = self.events - partition.since > MAX_PASSING;
+        if !is_overdue {
+            rank.held_by_partition = partition.held + partition.promised;
+            if ending.is_some_and(|slot| slot.partition == waiter.partition) {
+                rank.held_by_partition -= 1;
             }
-            None => (0, waiter.since),
-        };
-        let ends = ending.is_some_and(|slot| slot.share.is(&waiter.share));
-        (
-            waiter.share.held() - usize::from(ends),
-            if self.events - since > MAX_PASSING { 0 } else { held },
-            since,
-        )
+        }
+        rank
     }
 
     fn partition(&mut self, id: Option<u64>) -> Option<&mut Partition> {
@@ -359,16 +373,23 @@ impl TxCapacity {
     /// Returns the number of slots in use at which this consumer must wait.
     fn limit_for(&self, share: &TxShare) -> usize {
         let reserves = self.0.local.reserves_connections();
-        let limit = match self.0.size {
+        let mut limit = match self.0.size {
+            // A fifth of the pool stays free for the rest of the program.
             PoolSize::Shared(size) if reserves => size - size.div_ceil(5),
             PoolSize::Shared(size) | PoolSize::Dedicated(size) => size,
             PoolSize::Unknown => usize::MAX,
         };
+        // Workers leave one slot to the HTTP routes, until those hold one.
         let routes = &self.0.routes;
         let routes_need_one = self.0.has_routes.load(Ordering::Relaxed) && routes.held() == 0;
-        let limit = limit - usize::from(routes_need_one && limit > 2 && !share.is(routes));
+        if routes_need_one && !share.is(routes) && limit >= MIN_SLOTS_TO_RESERVE {
+            limit -= 1;
+        }
         // The last slot is for a consumer that has none, which would otherwise wait for another's slow handlers.
-        limit.max(1) - usize::from(reserves && limit > 2 && share.held() > 0)
+        if reserves && share.held() > 0 && limit >= MIN_SLOTS_TO_RESERVE {
+            limit -= 1;
+        }
+        limit.max(1)
     }
 
     /// Grants a slot to the waiter with the ticket `successor`, or else to the next one, if it may have one.

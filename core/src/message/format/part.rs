@@ -40,10 +40,11 @@ impl OriginalId {
 impl Part {
     pub(super) fn new(message: &Delivery, id: OriginalId, event: &Event) -> Option<Self> {
         let data = event.data().cloned().unwrap_or_default();
-        // An adapter derives a form's JSON from the payload before a shared one is loaded.
-        let is_shared = SHARED_SIZES.contains(&id.len)
-            && id.len / MAX_COPIED_RATIO > data.len()
-            && message.decoded_json().is_none();
+        let is_worth_sharing = SHARED_SIZES.contains(&id.len) && id.len / MAX_COPIED_RATIO > data.len();
+        // A webhook with a form body is converted to JSON as soon as its entry is read from the store. A shared payload
+        // is loaded only after that, so such a message needs its own copy.
+        let is_converted = message.decoded_json().is_some();
+        let is_shared = is_worth_sharing && !is_converted;
         (data.len() <= MAX_DATA).then_some(Self { data, original: is_shared.then_some(id) })
     }
 }
