@@ -3,10 +3,11 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["kafka", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["kafka", "sqlx"] }
 //! serde = { version = "1", features = ["derive"] }
 //! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
+//! tracing-subscriber = "0.3"
 //! ```
 
 use einmal_app::{Json, Kafka, Service, handler, store};
@@ -32,6 +33,7 @@ async fn record(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let url = std::env::var("DATABASE_URL")?;
     let pool = PgPoolOptions::new().max_connections(20).connect(&url).await?;
     let schema = "CREATE TABLE IF NOT EXISTS public.ledger (account bigint, cents bigint)";

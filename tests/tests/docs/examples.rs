@@ -160,7 +160,7 @@ fn readme_shows_the_handler_and_the_consumer_of_the_inbox_example() {
         assert!(readme.contains(part), "README.md lacks:\n{part}");
     }
     let version = format!(
-        "version = \"={}\", default-features = false",
+        "version = \"={}\"",
         first_string(table(&read(&root().join("Cargo.toml")), "[workspace.package]")["version"])
     );
     let dependency =
