@@ -11,8 +11,8 @@
 //!   endpoint must deduplicate by the reading's `id`.
 //! - sled's memory grows with its IDs: 256 MB hold two million (`docs/reference/sizing.md`). Ten readings a second for
 //!   one day of retention are 864,000, which leaves memory for a backlog. At twice the rate, halve the retention.
-//! - `commit_interval` cuts the writes at that rate from 13 GB a day to 3 GB (`write_bytes` over 90 seconds, with ten
-//!   sensors). Each POST then waits up to a second.
+//! - `commit_interval` cuts the writes at that rate from 13 GB a day to 3 GB (measured as
+//!   `docs/operations/embedded-stores.md` says). Each POST then waits up to a second.
 //!
 //! Set `MQTT_URL`, `UPLINK_URL`, a unique and permanent `DEVICE_NAME`, and `LISTEN` to an address on a trusted network,
 //! because the route has no authentication.
