@@ -39,7 +39,7 @@ const STORE_PERCENT: u32 = 8;
 
 /// The shutdown timeout, and the time after the signal at which each step must have ended.
 ///
-/// With the default timeout, the steps end after these numbers of seconds:
+/// With the default timeout, the steps end at the latest after these numbers of seconds:
 ///
 /// | step | method | no delay | a delay of 5 s |
 /// |---|---|---|---|

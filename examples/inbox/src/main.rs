@@ -7,7 +7,7 @@
 //! serde = { version = "1", features = ["derive"] }
 //! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
-//! tracing-subscriber = "0.3"
+//! tracing-subscriber = { version = "0.3", features = ["env-filter"] }
 //! ```
 
 use einmal_app::{Json, Kafka, Service, handler, store};
@@ -33,7 +33,9 @@ async fn record(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let filter = std::env::var("RUST_LOG").unwrap_or("info".into());
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+
     let url = std::env::var("DATABASE_URL")?;
     let pool = PgPoolOptions::new().max_connections(20).connect(&url).await?;
     let schema = "CREATE TABLE IF NOT EXISTS public.ledger (account bigint, cents bigint)";
