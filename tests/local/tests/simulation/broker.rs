@@ -60,7 +60,8 @@ pub(crate) struct Broker {
 
 #[derive(Default)]
 pub(crate) struct Partition {
-    /// The message IDs at each offset. There are several only with a format.
+    /// The message IDs at each offset. There are several only with a format. A record without any is skipped, and
+    /// follows a message of its key, as a tombstone follows a deletion.
     pub(crate) log: Vec<Vec<usize>>,
     pub(crate) settled: BTreeSet<usize>,
     owner: Option<Owner>,
@@ -70,6 +71,11 @@ pub(crate) struct Partition {
 impl Partition {
     pub(crate) fn first_unsettled(&self) -> usize {
         (0..).find(|offset| !self.settled.contains(offset)).unwrap()
+    }
+
+    /// Returns the message that the skipped record at `offset` follows.
+    fn id_before(&self, offset: usize) -> usize {
+        *self.log[offset - 1].last().unwrap()
     }
 }
 
@@ -108,6 +114,11 @@ impl Ack for CheckedAck {
     fn settle(self) {
         let Self { ack, world, process, partition, offset } = self;
         let ids = world.broker.lock().unwrap().partitions[partition].log[offset].clone();
+        if ids.is_empty() {
+            let id = world.broker.lock().unwrap().partitions[partition].id_before(offset);
+            world.log(format_args!("{process} skips the record behind m{id} at {partition}/{offset}"));
+            checks::on_skip(&world, id);
+        }
         for id in ids {
             world.log(format_args!("{process} settles m{id} at {partition}/{offset}"));
             checks::on_settle(&world, id);
@@ -138,14 +149,17 @@ impl Broker {
     fn read(&self, partition: usize, offset: usize) -> Delivery {
         let ids = &self.partitions[partition].log[offset];
         let position = Position::in_log("topic", partition as i32, offset as i64);
-        let expires_at = crate::expiry::expires_at(ids[0]).filter(|_| self.has_expiry);
+        let expires_at = ids.first().copied().and_then(crate::expiry::expires_at).filter(|_| self.has_expiry);
         if self.has_format {
             // The stored events of a padded record share one original.
             let padding = " ".repeat(offset % 2 * 1024);
             return Delivery::new(position, Some(format!("{ids:?}{padding}").into()))
                 .with_expires_at(expires_at);
         }
-        let id = ids[0];
+        let Some(&id) = ids.first() else {
+            let key = self.key(self.partitions[partition].id_before(offset));
+            return Delivery::new(position, None).with_key(key.map(Bytes::from));
+        };
         Delivery::new(position, Some(id.to_string().into()))
             .with_expires_at(expires_at)
             .with_key(self.key(id).map(Bytes::from))
@@ -166,8 +180,7 @@ impl Broker {
         }
     }
 
-    fn append(&mut self, ids: Vec<usize>) {
-        let partition = self.messages[ids[0]].partition;
+    fn append(&mut self, partition: usize, ids: Vec<usize>) {
         self.partitions[partition].log.push(ids);
         self.deliver(partition, self.partitions[partition].log.len() - 1);
     }
@@ -175,7 +188,7 @@ impl Broker {
     pub(crate) fn append_new(&mut self, message: Message) -> usize {
         let id = self.messages.len();
         self.messages.push(message);
-        self.append(vec![id]);
+        self.append(message.partition, vec![id]);
         id
     }
 
@@ -209,14 +222,18 @@ pub(crate) async fn produce(world: &Arc<World>) {
                 broker.messages.push(message);
                 count
             };
-            let batch = &mut batches[broker.messages[id].partition];
+            let partition = broker.messages[id].partition;
+            let batch = &mut batches[partition];
             batch.push(id);
             if !world.scenario.has_format || world.chance(40) {
-                broker.append(std::mem::take(batch));
+                broker.append(partition, std::mem::take(batch));
+                if world.scenario.has_skips && world.chance(30) {
+                    broker.append(partition, Vec::new());
+                }
             }
         }
-        for batch in batches.into_iter().filter(|batch| !batch.is_empty()) {
-            world.broker.lock().unwrap().append(batch);
+        for (partition, batch) in batches.into_iter().enumerate().filter(|(_, batch)| !batch.is_empty()) {
+            world.broker.lock().unwrap().append(partition, batch);
         }
         sleep(world.millis(1..25_000)).await;
     }

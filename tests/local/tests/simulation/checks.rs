@@ -2,6 +2,7 @@
 //!
 //! Safety:
 //! - A delivery is settled only after its outcome is durable. A failed message must also be in the dead-letter queue.
+//! - A skipped record is not settled ahead of an unfinished message in its lane.
 //! - A process does not run a finished handler again, unless the store has refused its outcome.
 //! - The handlers of a lane run in order, and the messages with durable outcomes form a prefix of the lane.
 //! - The outbox delivers the messages of completed operations only, in order, and each under one ID.
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use einmal::claim::{Claim, Phase};
-use einmal::worker::Summary;
+use einmal::worker::{Lanes, Summary};
 use einmal::{DedupKey, DedupStore, MessageId, Scope};
 
 use crate::database::now_or_panic;
@@ -39,6 +40,8 @@ pub(crate) struct History {
     started: BTreeMap<(usize, usize), usize>,
     /// For each process, the runs that finished, in order.
     finished: BTreeMap<usize, Vec<FinishedRun>>,
+    /// The messages whose handler has finished in any process, even if the run was rolled back.
+    ever_finished: BTreeSet<usize>,
     /// How often the handler of each message has started.
     runs: BTreeMap<usize, usize>,
     dead_letters: BTreeSet<usize>,
@@ -149,6 +152,7 @@ pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batc
 /// Records that the handler has succeeded or has rejected the message.
 pub(crate) fn on_handler_finish(world: &World, process: &Process, id: usize) {
     world.log(format_args!("{process} finishes m{id}"));
+    world.history.lock().unwrap().ever_finished.insert(id);
     if world.scenario.inbox.is_some() {
         return;
     }
@@ -189,6 +193,19 @@ pub(crate) fn on_settle(world: &World, id: usize) {
     check_outcome_order(world, id);
 }
 
+/// Checks the settlement of a skipped record that follows the message `id`.
+pub(crate) fn on_skip(world: &World, id: usize) {
+    let scenario = world.scenario;
+    let has_lane = scenario.lane(world.broker.lock().unwrap().messages[id]).is_some();
+    // A format gives no ordering key to a record that it skips.
+    let shares_lane = has_lane && (scenario.lanes == Lanes::Partition || !scenario.has_format);
+    // The outcome may still be in flight. The message's own unsettled delivery then holds the committed offset back.
+    let has_finished = world.history.lock().unwrap().ever_finished.contains(&id);
+    if shares_lane && !has_finished && outcome(world, id).is_none() && !retries::is_stored(world, id) {
+        world.violation(format!("a skipped record is settled ahead of m{id}"));
+    }
+}
+
 pub(crate) fn check_outcome_order(world: &World, id: usize) {
     if outcome(world, id).is_some()
         && let Some(previous) = predecessors(world, id).first().filter(|id| outcome(world, **id).is_none())
@@ -221,7 +238,7 @@ pub(crate) fn on_outbox_delivery(world: &World, id: usize, outbox_id: String) {
 pub(crate) fn on_worker_end(world: &World, summary: &Summary) {
     let results = summary.ran_ok + summary.ran_failed + summary.duplicate + summary.dead_lettered_without_run;
     let waiting = summary.not_yet + summary.in_progress;
-    if summary.received != results + summary.parked + waiting + summary.unsettled {
+    if summary.received != results + summary.passed + summary.parked + waiting + summary.unsettled {
         world.violation(format!("the counters do not add up: {summary:?}"));
     }
 }

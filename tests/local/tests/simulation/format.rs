@@ -13,6 +13,9 @@ impl Format for App {
     async fn decode(&self, delivery: &Delivery) -> Result<Decoded, Undecoded> {
         let world = &self.world;
         let ids: Vec<usize> = serde_json::from_slice(delivery.payload().unwrap()).unwrap();
+        if ids.is_empty() {
+            return Ok(Decoded::Skip);
+        }
         // The other records have a cached schema.
         if world.outages().decoder_fails > 0 && ids[0].is_multiple_of(3) {
             sleep(world.millis(0..if world.chance(20) { 60_000 } else { 10 })).await;

@@ -2,7 +2,8 @@
 //!
 //! Several simulated processes share one store and one consumer group. Store outages, lost responses, rebalances,
 //! shutdowns, crashes, pauses, and slow or failing handlers overlap at random, with or without a circuit breaker, a
-//! rate limit, offloading and a `format`. The `checks`, `control` and `steps` modules list the rules for every run.
+//! rate limit, offloading, skipped records and a `format`. The `checks`, `control` and `steps` modules list the rules
+//! for every run.
 //!
 //! Each seed runs three times: with a plain store, with an inbox whose server also crashes and refuses commits, and
 //! with durable `retries` on one of the two.
@@ -131,6 +132,7 @@ fn overlapping_faults_break_no_safety_or_liveness_rule() {
     // The further seeds have the remaining inboxes with durable retries, and expiry in a rebuild.
     let short = (0..Inbox::VARIANTS).chain([15, 19, 23, 32]);
     // With these, keys wait to share a lookup while the pool is full, without and with a rate limit.
+    // That depends on their exact traces, so they must stay without skipped records.
     let full_pool = [58, 214];
     let seeds = short_or_long(Vec::from_iter(short), Vec::from_iter(0..4 * Inbox::VARIANTS));
     run_seeds(simulate, seeds.into_iter().chain(full_pool));

@@ -282,6 +282,9 @@ impl App {
         if scenario.has_format {
             builder = builder.format(self.clone());
         }
+        if scenario.has_skips {
+            builder = builder.tombstones(einmal::Tombstones::PassOver);
+        }
         if scenario.rebuilds {
             builder = builder.rebuilds(crate::rebuild::settings());
         }

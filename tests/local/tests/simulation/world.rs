@@ -40,6 +40,8 @@ pub(crate) struct Scenario {
     pub(crate) rebuilds: bool,
     pub(crate) has_format: bool,
     pub(crate) has_expiry: bool,
+    /// Whether some records are skipped: by the format if there is one, and otherwise as tombstones.
+    pub(crate) has_skips: bool,
     pub(crate) inbox: Option<Inbox>,
     /// Set if the workers have durable retries.
     pub(crate) retries: Option<Ending>,
@@ -117,6 +119,7 @@ impl World {
             has_outbox: one_of(&[0, 1]) == 1,
             orders_by_key: seed % 13 >= 5,
             has_expiry: seed % 11 >= 8,
+            has_skips: seed % 19 >= 6,
             rebuilds: seed % 5 == 2,
             has_format: matches!(seed % 7, 1 | 3 | 6),
             inbox,
