@@ -19,7 +19,7 @@ use bytes::Bytes;
 use common::recording_store::WriteFault;
 use common::*;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
-use einmal::worker::{Assignment, Incoming, Lanes};
+use einmal::worker::{Assignment, Incoming, Lanes, WorkerBuilder};
 use einmal::{
     Backoff, Context, DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, DedupStoreExt, Delivery,
     Disposition, FailReason, Failure, IdSource, Idempotent, Identify, MissingIdPolicy, Outcome, Position,
@@ -206,6 +206,27 @@ impl DeadLetters for PanicsOnce {
         assert!(self.0.swap(true, Ordering::SeqCst), "the destination panics once");
         Ok(())
     }
+}
+
+#[tokio::test]
+async fn batch_that_exceeds_its_time_limit_is_logged_with_the_setting() {
+    let capture = TraceCapture::start_at_level(Level::WARN);
+    let rig = controlled::Rig::default();
+    let handler = async |batch: Vec<Context>| {
+        if batch.len() > 1 {
+            std::future::pending::<()>().await;
+        }
+        Ok::<einmal::Answers, Failure>(vec![Ok(Reply::none())])
+    };
+    let policy = policy().batch(2, SECOND).time_limit(5 * SECOND).build().unwrap();
+    let builder = WorkerBuilder::new(rig.clone(), config(Lanes::Partition)).policy(policy);
+    let mut running = run(builder.build_batch(rig.store(), handler).unwrap());
+    let handles = [running.source.push(delivery(0, "a")), running.source.push(delivery(1, "b"))];
+    rig.settle(&running, &handles).await;
+
+    let events = capture.events.lock().unwrap();
+    let event = events.iter().find(|event| event["message"].starts_with("a batch failed")).unwrap();
+    assert!(event["cause"].contains("exceeded its time limit (`Policy::time_limit`) of 5s"), "{event:?}");
 }
 
 #[tokio::test]

@@ -40,6 +40,7 @@ mod static_membership;
 mod stuck;
 #[cfg(feature = "secure")]
 mod tokens;
+mod tombstones;
 mod topics;
 #[cfg(feature = "secure")]
 mod zstd;
