@@ -1,9 +1,10 @@
 //! The delay between the shutdown signal and the closing of the HTTP servers.
 
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::MemoryStore;
+use einmal::{Clock, MemoryConfig, MemoryStore};
 use einmal_app::api::Api;
 use einmal_app::axum::{Router, routing};
 use einmal_app::{CancellationToken, Plain, Service};
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 use crate::common::{Collect, Running, forward, get, listener, refusal, response, send};
 use crate::http::receiver;
 use crate::mounted::call;
+use crate::own_loop::PausedClock;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -30,6 +32,12 @@ fn is_in_pod_or_rerun(test: &str) -> bool {
     false
 }
 
+/// The system clock would keep running in real time, so that a fast machine would stop before a message is due.
+fn on_paused_clock(service: fn(MemoryStore) -> Service<MemoryStore>) -> Service<MemoryStore> {
+    let clock: Arc<dyn Clock> = Arc::new(PausedClock(Instant::now()));
+    service(MemoryStore::new(MemoryConfig::default(), Arc::clone(&clock))).clock(clock)
+}
+
 #[tokio::test(start_paused = true)]
 async fn pod_fails_readiness_but_takes_webhooks_after_the_signal() {
     if !is_in_pod_or_rerun("pod_fails_readiness_but_takes_webhooks_after_the_signal") {
@@ -41,7 +49,7 @@ async fn pod_fails_readiness_but_takes_webhooks_after_the_signal() {
     let ((server, address), (ops, probes)) = (listener(), listener());
     let (sent, task_ended) = (Collect::default(), CancellationToken::new());
     let ended = task_ended.clone();
-    let service = Service::new(MemoryStore::default())
+    let service = on_paused_clock(Service::new)
         .webhook("/wait", receiver("wait"), Plain(forward))
         .accept_webhook("/accept", receiver("accept"), Plain(forward))
         .task("drains a layer", async move |stop| {
@@ -74,7 +82,7 @@ async fn mounted_routes_of_a_pod_work_after_the_signal() {
     }
     let sent = Collect::default();
     let api = Api::new(Router::new().route("/api", routing::post(async || "done"))).unscoped();
-    let service = Service::builder(MemoryStore::default())
+    let service = on_paused_clock(Service::builder)
         .webhook("/wait", receiver("wait"), Plain(forward))
         .accept_webhook("/accept", receiver("accept"), Plain(forward));
     let (einmal, running) = service.api(api).destination("out", sent.clone()).start().await.unwrap();
