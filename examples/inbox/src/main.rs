@@ -34,7 +34,7 @@ async fn record(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let filter = std::env::var("RUST_LOG").unwrap_or("info".into());
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
 
     let url = std::env::var("DATABASE_URL")?;
     let pool = PgPoolOptions::new().max_connections(20).connect(&url).await?;

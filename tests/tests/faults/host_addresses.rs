@@ -16,7 +16,7 @@ use einmal_nats::NatsConfig;
 use einmal_postgres::PostgresConfig;
 use einmal_redis::RedisConfig;
 use einmal_services::wait::until_async;
-use einmal_services::{Service, Url, address_or_skip, mosquitto, nats, skip};
+use einmal_services::{Service, Url, address_or_skip, mosquitto, nats, redis, skip};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 const NAME: &str = "server.test";
@@ -148,10 +148,14 @@ async fn rabbitmq_uses_the_host_name_for_tls_on_the_second_address() {
 #[tokio::test]
 async fn redis_connects_within_its_shortest_timeout_although_the_first_address_fails() {
     let test = "redis_connects_within_its_shortest_timeout_although_the_first_address_fails";
-    let Some(url) = address_or_skip(Service::Redis, test) else { return };
+    let Some(program) = redis::Flavour::Redis.program_or_skip() else { return };
     if !name_has_addresses(test, 2) {
         return;
     }
+    let folder = einmal_services::server_folder().unwrap();
+    let mut server = redis::Server::new(&program, folder.path(), &[]).unwrap();
+    server.start().unwrap();
+    let url = server.address();
     for fault in [Fault::Refuses, Fault::Drops] {
         let config = RedisConfig::builder(behind(fault, &url).await);
         let config = config.timeout(Duration::from_millis(100)).build().unwrap();

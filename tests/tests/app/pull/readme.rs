@@ -39,9 +39,9 @@ macro_rules! program {
             // sled needs a persistent volume, and serves one replica.
             Service::builder(store::sled("ledger-store").await?)
                 .consume(broker.subscribe("payments", "ledger").id_at("/id").order_by_key(), handler(record))
-                // Publishes each `Message::to("receipts")` once its transaction has committed.
+                // The topic must exist. A receipt is published once its transaction has committed.
                 .destination("receipts", broker.destination("receipts")?)
-                .serve_ops("0.0.0.0:9464")
+                .serve_ops("0.0.0.0:9464") // Probes and metrics.
                 .run()
                 .await
         }
