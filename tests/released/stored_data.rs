@@ -14,13 +14,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use einmal::claim::{Phase, Record};
-use einmal::{DedupKey, DedupStoreExt, MemoryStore, MessageId, Scope, StoreFormat};
+use einmal::store::DedupStoreExt;
+use einmal::store::embedded::StoreFormat;
+use einmal::{DedupKey, MemoryStore, MessageId, Scope};
 use tempfile::TempDir;
 
 use crate::format_ids::Identity;
 use crate::{derived_ids, ids, nested_route};
 
-#[derive(Clone, Copy, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 enum Release {
     V0_1_0,
     /// Version 0.1.1 added queues and the Redis store.
@@ -41,9 +43,18 @@ enum Release {
     V0_1_8,
     /// Version 0.1.9 changed no format.
     V0_1_9,
+    /// Version 0.1.10 changed no format.
+    V0_1_10,
 }
 
 impl Release {
+    /// Returns this release and all later ones.
+    fn and_later(self) -> impl Iterator<Item = Self> {
+        use Release::*;
+        let all = [V0_1_0, V0_1_1, V0_1_2, V0_1_3, V0_1_4, V0_1_5, V0_1_6, V0_1_7, V0_1_8, V0_1_9, V0_1_10];
+        all.into_iter().filter(move |release| *release >= self)
+    }
+
     fn store_format(self) -> StoreFormat {
         if self >= Self::V0_1_3 { StoreFormat::Compact } else { StoreFormat::Original }
     }
@@ -60,6 +71,7 @@ impl Release {
             Self::V0_1_7 => "released/data/0.1.7",
             Self::V0_1_8 => "released/data/0.1.8",
             Self::V0_1_9 => "released/data/0.1.9",
+            Self::V0_1_10 => "released/data/0.1.10",
         })
     }
 
@@ -133,17 +145,7 @@ async fn ids_and_fingerprints_match_0_1_0() {
 #[tokio::test]
 async fn ids_and_fingerprints_match_the_later_releases() {
     let computed = ids::compute().await.unwrap();
-    for release in [
-        Release::V0_1_1,
-        Release::V0_1_2,
-        Release::V0_1_3,
-        Release::V0_1_4,
-        Release::V0_1_5,
-        Release::V0_1_6,
-        Release::V0_1_7,
-        Release::V0_1_8,
-        Release::V0_1_9,
-    ] {
+    for release in Release::V0_1_1.and_later() {
         for released in std::fs::read_to_string(release.data().join("ids.txt")).unwrap().lines() {
             assert!(computed.lines().any(|computed| computed == released), "{released}");
         }
@@ -153,44 +155,17 @@ async fn ids_and_fingerprints_match_the_later_releases() {
 #[tokio::test]
 async fn ids_from_fields_content_deliveries_and_tenants_match_the_releases() {
     let computed = derived_ids::compute().await.unwrap();
-    for released in
-        [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7, Release::V0_1_8, Release::V0_1_9]
-            .map(|release| release.identities("derived-ids.jsonl"))
-            .concat()
-    {
+    for released in Release::V0_1_4.and_later().flat_map(|release| release.identities("derived-ids.jsonl")) {
         assert!(computed.contains(&released), "{released:?} is not in {computed:#?}");
     }
 }
 
-/// The release's fingerprint lacks the prefix of the path.
+/// The fingerprint of 0.1.4 lacks the prefix of the path.
 #[tokio::test]
-async fn response_of_a_nested_route_of_0_1_4_is_replayed_and_detects_conflicts() {
-    check_nested_route(Release::V0_1_4).await;
-}
-
-#[tokio::test]
-async fn response_of_a_nested_route_of_0_1_5_is_replayed_and_detects_conflicts() {
-    check_nested_route(Release::V0_1_5).await;
-}
-
-#[tokio::test]
-async fn response_of_a_nested_route_of_0_1_6_is_replayed_and_detects_conflicts() {
-    check_nested_route(Release::V0_1_6).await;
-}
-
-#[tokio::test]
-async fn response_of_a_nested_route_of_0_1_7_is_replayed_and_detects_conflicts() {
-    check_nested_route(Release::V0_1_7).await;
-}
-
-#[tokio::test]
-async fn response_of_a_nested_route_of_0_1_8_is_replayed_and_detects_conflicts() {
-    check_nested_route(Release::V0_1_8).await;
-}
-
-#[tokio::test]
-async fn response_of_a_nested_route_of_0_1_9_is_replayed_and_detects_conflicts() {
-    check_nested_route(Release::V0_1_9).await;
+async fn response_of_a_nested_route_is_replayed_and_detects_conflicts() {
+    for release in Release::V0_1_4.and_later() {
+        check_nested_route(release).await;
+    }
 }
 
 async fn check_nested_route(release: Release) {
@@ -203,8 +178,8 @@ async fn check_nested_route(release: Release) {
     let _ = store.complete(&claim, outcome.result.bytes().cloned()).await.unwrap();
 
     let retry = nested_route::transfer(&store, "100", "today").await.unwrap();
-    assert_eq!(retry, (200, "100 sent by the release".to_owned()));
-    assert_eq!(nested_route::transfer(&store, "200", "today").await.unwrap().0, 422);
+    assert_eq!(retry, (200, "100 sent by the release".to_owned()), "{release:?}");
+    assert_eq!(nested_route::transfer(&store, "200", "today").await.unwrap().0, 422, "{release:?}");
 }
 
 fn fingerprint_version(line: &str) -> Option<&str> {

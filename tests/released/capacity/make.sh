@@ -13,6 +13,8 @@ for release in 0.1.2:35970f8b 0.1.3:f7a1b071; do
     mkdir -p "$checkout/core/examples/capacity"
     git archive "$commit" | tar -x -C "$checkout"
     cp "$here"/*.rs "$checkout/core/examples/capacity"
+    # These releases export `StoreErrorKind` only from the crate's root.
+    sed 's/store::{DedupStoreExt, /{DedupStoreExt, /' "$here/workload.rs" >"$checkout/core/examples/capacity/workload.rs"
     cargo run --manifest-path "$checkout/core/Cargo.toml" --features fjall --example capacity -- "$made"
     for engine in sled fjall; do
         tar -C "$made/$engine" --sparse -czf "$here/$engine-$version.tar.gz" .

@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use einmal::claim::{ClaimAnswer, ClaimRequest, Rules, Token};
-use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
+use einmal::store::embedded::{Durability, EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::queue::{AcceptRequest, Entry, EntryId, QueueName, QueueStore};
-use einmal::{DedupKey, DedupStoreExt, Durability, MessageId, Policy, Scope, StoreError, StoreErrorKind};
+use einmal::store::{DedupStoreExt, StoreErrorKind};
+use einmal::{DedupKey, MessageId, Policy, Scope, StoreError};
 
 const TEN_YEARS: Duration = Duration::from_secs(3650 * 86_400);
 

@@ -1,6 +1,8 @@
 //! Checks that the outcomes that a release stored for the messages of brokers and formats still match their duplicates.
 
-use einmal::{DedupKey, DedupStoreExt, Fingerprint, MemoryStore, MessageId, Scope};
+use einmal::identity::Fingerprint;
+use einmal::store::DedupStoreExt;
+use einmal::{DedupKey, MemoryStore, MessageId, Scope};
 
 use super::Release;
 use super::records::{claim, expect_acquired};
@@ -38,15 +40,7 @@ async fn ids_and_fingerprints_of_nats_and_sqs_match_the_releases_since_0_1_3() {
     let computed = claims.iter().map(|(key, fingerprint)| {
         (key.scope().as_str().to_owned(), key.id().as_str().to_owned(), *fingerprint)
     });
-    for release in [
-        Release::V0_1_3,
-        Release::V0_1_4,
-        Release::V0_1_5,
-        Release::V0_1_6,
-        Release::V0_1_7,
-        Release::V0_1_8,
-        Release::V0_1_9,
-    ] {
+    for release in Release::V0_1_3.and_later() {
         assert_eq!(Vec::from_iter(computed.clone()), release.identities("broker-ids.jsonl"));
     }
 }
@@ -55,17 +49,7 @@ async fn ids_and_fingerprints_of_nats_and_sqs_match_the_releases_since_0_1_3() {
 async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_the_releases_since_0_1_3() {
     let Some(mosquitto) = einmal_services::mosquitto::program_or_skip() else { return };
     let computed = format_ids::compute(&mosquitto).await.unwrap();
-    let all = [
-        Release::V0_1_3,
-        Release::V0_1_4,
-        Release::V0_1_5,
-        Release::V0_1_6,
-        Release::V0_1_7,
-        Release::V0_1_8,
-        Release::V0_1_9,
-    ]
-    .into_iter()
-    .flat_map(|release| {
+    let all = Release::V0_1_3.and_later().flat_map(|release| {
         release.identities("format-ids.jsonl").into_iter().map(move |identity| (release, identity))
     });
     for (release, (scope, id, released)) in all {

@@ -4,9 +4,9 @@
 use std::fs::File;
 use std::path::Path;
 
-use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
+use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine, Incomplete, StoreFormat};
 use einmal::store::{fjall::Fjall, sled::Sled};
-use einmal::{DedupKey, Incomplete, MessageId, Scope, StoreFormat, TransactionalStore};
+use einmal::{DedupKey, MessageId, Scope, TransactionalStore};
 
 use super::records::{ClaimOwners, acquire, check_all_records};
 use super::{Release, ReleasedStore, unfinished};
@@ -112,6 +112,11 @@ async fn sled_store_of_0_1_9_opens_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn sled_store_of_0_1_10_opens_and_its_work_is_finished() {
+    open_and_check::<Sled>(Release::V0_1_10, "sled").await;
+}
+
+#[tokio::test]
 async fn fjall_store_of_0_1_4_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_4, "fjall").await;
 }
@@ -139,6 +144,11 @@ async fn fjall_store_of_0_1_8_opens_and_its_work_is_finished() {
 #[tokio::test]
 async fn fjall_store_of_0_1_9_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_9, "fjall").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_1_10_opens_and_its_work_is_finished() {
+    open_and_check::<Fjall>(Release::V0_1_10, "fjall").await;
 }
 
 #[tokio::test]
@@ -190,6 +200,24 @@ async fn export_of_0_1_9_is_imported_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn export_of_0_1_10_is_imported_and_its_work_is_finished() {
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_1_10)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_1_10))
+    );
+}
+
+#[tokio::test]
+async fn original_sled_store_that_0_1_10_wrote_to_opens_and_its_work_is_finished() {
+    open_in_format::<Sled>(Release::V0_1_10, "sled-original", StoreFormat::Original).await;
+}
+
+#[tokio::test]
+async fn original_fjall_store_that_0_1_10_wrote_to_opens_and_its_work_is_finished() {
+    open_in_format::<Fjall>(Release::V0_1_10, "fjall-original", StoreFormat::Original).await;
+}
+
+#[tokio::test]
 async fn embedded_jobs_of_0_1_1_are_cancelled_and_rescheduled() {
     amend_jobs::<Sled>("sled").await;
     amend_jobs::<Fjall>("fjall").await;
@@ -227,11 +255,15 @@ async fn amend_jobs<E: Engine>(name: &str) {
 }
 
 async fn open_and_check<E: Engine>(release: Release, name: &str) {
+    open_in_format::<E>(release, name, release.store_format()).await;
+}
+
+async fn open_in_format<E: Engine>(release: Release, name: &str, format: StoreFormat) {
     let released = ReleasedStore::unpack(release, name);
     let config = EmbeddedConfig::<E>::new(released.path("store")).unwrap();
-    assert_intact(&config, release.store_format());
+    assert_intact(&config, format);
     check_store::<E>(&released, &released.path("store")).await;
-    assert_intact(&config, release.store_format());
+    assert_intact(&config, format);
 }
 
 async fn import_and_check<E: Engine>(release: Release) {

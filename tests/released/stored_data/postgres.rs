@@ -149,6 +149,11 @@ async fn postgres_dump_of_0_1_9_is_migrated_without_disturbing_its_workers_and_i
     migrate_and_check(Release::V0_1_9).await;
 }
 
+#[tokio::test]
+async fn postgres_dump_of_0_1_10_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
+    migrate_and_check(Release::V0_1_10).await;
+}
+
 async fn migrate_and_check(release: Release) {
     let Some(server) = Server::find("postgres_dump_of_a_release_is_migrated").await else { return };
     let (released, database) = server.restore(release).await;

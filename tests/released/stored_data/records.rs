@@ -2,9 +2,11 @@
 
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Ended, EndedBy, Fence, Phase, Record, SettleAnswer, Stage, Standing,
-    Token,
+    StoredResult, Token,
 };
-use einmal::{DedupKey, DedupStore, DedupStoreExt, Fingerprint, Policy, StoredResult};
+use einmal::identity::Fingerprint;
+use einmal::store::DedupStoreExt;
+use einmal::{DedupKey, DedupStore, Policy};
 
 use super::ReleasedStore;
 use crate::entry_points::call_all;

@@ -3,7 +3,8 @@
 use std::ops::Deref;
 use std::path::Path;
 
-use einmal::{Answer, MemoryStore, SledConfig, SledStore, StepDatabase};
+use einmal::handling::StepDatabase;
+use einmal::{Answer, MemoryStore, SledConfig, SledStore};
 use einmal_services::mariadb;
 use sqlx::{MySqlPool, PgPool, SqlitePool};
 
@@ -11,13 +12,11 @@ use super::Release;
 use super::postgres::{Server, connect};
 use crate::transactions::{COMMIT_LOST, COMPLETED, FAILED, Ledger, REPLY_LOST, book};
 
-const RELEASES: [Release; 6] =
-    [Release::V0_1_4, Release::V0_1_5, Release::V0_1_6, Release::V0_1_7, Release::V0_1_8, Release::V0_1_9];
 const COUNT: &str = "SELECT count(*) FROM ledger";
 
 #[tokio::test]
 async fn sqlite_steps_of_the_releases_do_not_run_again() {
-    for release in RELEASES {
+    for release in Release::V0_1_4.and_later() {
         let released = release.unpack("steps");
         let directory = released.path().join("sqlite");
         let pool = SqlitePool::connect(&format!("sqlite://{}/database", directory.display())).await.unwrap();
@@ -28,7 +27,7 @@ async fn sqlite_steps_of_the_releases_do_not_run_again() {
 #[tokio::test]
 async fn mysql_steps_of_the_releases_do_not_run_again() {
     let Some(program) = mariadb::program_or_skip() else { return };
-    for release in RELEASES {
+    for release in Release::V0_1_4.and_later() {
         let (released, server) = (release.unpack("steps"), mariadb::Server::start(&program).unwrap());
         let (directory, pool) =
             (released.path().join("mysql"), MySqlPool::connect(&server.address()).await.unwrap());
@@ -39,7 +38,7 @@ async fn mysql_steps_of_the_releases_do_not_run_again() {
 
 #[tokio::test]
 async fn postgres_steps_of_the_releases_do_not_run_again() {
-    for release in RELEASES {
+    for release in Release::V0_1_4.and_later() {
         let Some(server) = Server::find("postgres_steps_of_the_releases_do_not_run_again").await else {
             return;
         };

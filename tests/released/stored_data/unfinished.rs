@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::handling::Settled;
 use einmal::jobs::{Job, Jobs, Status};
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions, RedriveState};
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
 use einmal::worker::{Worker, WorkerConfig};
-use einmal::{Context, DedupStore, Disposition, Failure, Handler, Idempotent, Scope, Settings, Settled};
+use einmal::{Context, DedupStore, Disposition, Failure, Handler, Idempotent, Scope, Settings};
 use einmal_http::webhook::{Provider, WebhookReceiver};
 use futures_util::FutureExt;
 use futures_util::future::join_all;

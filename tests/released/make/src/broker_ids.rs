@@ -3,9 +3,10 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use einmal::handling::Settled;
+use einmal::identity::Fingerprint;
 use einmal::{
-    Context, DedupKey, Disposition, Failure, Fingerprint, IdSource, Idempotent, Identify, MemoryStore, Scope,
-    Settings, Settled,
+    Context, DedupKey, Disposition, Failure, IdSource, Idempotent, Identify, MemoryStore, Scope, Settings,
 };
 use einmal_nats::async_nats::{ConnectOptions, HeaderMap, jetstream};
 use einmal_nats::{NatsConfig, NatsWorker};

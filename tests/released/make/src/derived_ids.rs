@@ -5,9 +5,11 @@
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use einmal::format::{CloudEvents, JsonArray};
-use einmal::{Context, Delivery, Failure, FingerprintPolicy, MemoryStore, Position, Timestamp};
+use einmal::identity::FingerprintPolicy;
+use einmal::{Context, Delivery, Failure, MemoryStore, Position, Timestamp};
 use einmal_app::testing::Harness;
-use einmal_app::{Consumer, CustomSource, handler};
+use einmal_app::types::CustomSource;
+use einmal_app::{Consumer, handler};
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver};
 use http::Request;
 use http_body_util::Full;

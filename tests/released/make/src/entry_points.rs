@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Result;
 use bytes::Bytes;
+use einmal::handling::Settled;
 use einmal::{
     Answer, Context, DedupKey, DedupStore, Delivery, Disposition, Failure, Idempotent, MessageId, Position,
-    Reply, Scope, Settings, Settled,
+    Reply, Scope, Settings,
 };
 use einmal_http::webhook::{Provider, WebhookReceiver};
 use einmal_http::{Body, IdempotencyLayer, ResponsePolicy};

@@ -6,10 +6,11 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use einmal::format::{self, CloudEvents, Debezium, Event, Format, JsonArray, KafkaConnect, S3Events};
+use einmal::identity::Fingerprint;
 use einmal::store::RecordQuery;
 use einmal::{
-    Context, DedupStore, Delivery, Failure, Fingerprint, IdSource, Idempotent, Identify, MemoryStore,
-    Position, Scope, Settings,
+    Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify, MemoryStore, Position, Scope,
+    Settings,
 };
 use einmal_mqtt::{MqttConfig, MqttWorker};
 use einmal_services::mosquitto::Server;

@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use einmal::claim::Fence;
+use einmal::claim::{FailReason, Fence};
+use einmal::handling::DeadLetterReason;
+use einmal::identity::{Fingerprint, FingerprintPolicy, MissingIdPolicy};
+use einmal::options::Clock;
 use einmal::{
-    Clock, Context, DeadLetter, DeadLetterReason, DedupKey, Delivery, FailReason, Failure, Fingerprint,
-    FingerprintPolicy, IdSource, Idempotent, Identify, MemoryStore, MessageId, MissingIdPolicy, Position,
-    Scope, Settings, Timestamp,
+    Context, DeadLetter, DedupKey, Delivery, Failure, IdSource, Idempotent, Identify, MemoryStore, MessageId,
+    Position, Scope, Settings, Timestamp,
 };
 use einmal_http::webhook::{Provider, Verified, WebhookReceiver};
 use einmal_http::{Body, Fingerprints, IdempotencyLayer, IdempotencyLayerBuilder};
@@ -108,10 +110,10 @@ fn append_derived_ids(lines: &mut String) -> Result<()> {
     let dead_letters = [
         (
             "letter of an operation",
-            DeadLetter::of_operation(log.clone(), key, Fence::new(7), FailReason::Attempts, at),
+            DeadLetter::from_operation(log.clone(), key, Fence::new(7), FailReason::Attempts, at),
         ),
-        ("letter of a record", DeadLetter::of_message(log, DeadLetterReason::Conflict, at)),
-        ("letter of a queue's message", DeadLetter::of_message(queue, DeadLetterReason::Conflict, at)),
+        ("letter of a record", DeadLetter::from_message(log, DeadLetterReason::Conflict, at)),
+        ("letter of a queue's message", DeadLetter::from_message(queue, DeadLetterReason::Conflict, at)),
     ];
     for (name, dead_letter) in dead_letters {
         writeln!(lines, "{name}\t{}", dead_letter.id)?;

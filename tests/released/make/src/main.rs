@@ -21,8 +21,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
+use einmal::identity::Fingerprint;
+use einmal::store::DedupStoreExt;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, EmbeddedTx, Engine};
-use einmal::{DedupKey, DedupStore, DedupStoreExt, MessageId, Policy, Scope, SledStore, TransactionalStore};
+use einmal::store::{fjall::Fjall, sled::Sled};
+use einmal::{DedupKey, DedupStore, MessageId, Policy, Scope, SledStore, TransactionalStore};
 use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use einmal_redis::{RedisConfig, RedisStore};
 
@@ -41,8 +44,10 @@ async fn main() -> Result<()> {
         ["derived-ids", file] => std::fs::write(file, json_lines(derived_ids::compute().await?)?)?,
         ["nested-route", file] => std::fs::write(file, nested_route_record().await?)?,
         ["steps", directory] => step_tables::write(Path::new(directory)).await?,
-        ["sled", directory] => embedded::<einmal::store::sled::Sled>(Path::new(directory)).await?,
-        ["fjall", directory] => embedded::<einmal::store::fjall::Fjall>(Path::new(directory)).await?,
+        ["sled", directory] => embedded::<Sled>(Path::new(directory)).await?,
+        ["fjall", directory] => embedded::<Fjall>(Path::new(directory)).await?,
+        ["continue-sled", directory] => continue_embedded::<Sled>(Path::new(directory)).await?,
+        ["continue-fjall", directory] => continue_embedded::<Fjall>(Path::new(directory)).await?,
         ["postgres", directory] => postgres(Path::new(directory)).await?,
         ["redis", directory] => redis(Path::new(directory)).await?,
         ["export", from, to] => {
@@ -81,16 +86,13 @@ fn json_lines(identities: Vec<format_ids::Identity>) -> Result<String> {
 /// Fills an embedded store, so that half of the records are in the database and half are still in the write-ahead
 /// log.
 async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
-    let config = || {
-        EmbeddedConfig::<E>::builder(directory.join("store")).log_bytes(64 << 10).cache_bytes(1 << 20).build()
-    };
-    let store = RecordingStore::new(EmbeddedStore::<E>::open(config()?).await?);
+    let store = open_embedded::<E>(directory).await?;
     states::fill(&store, "orders").await?;
     unfinished::outbox(&store.store).await?;
-    let mut keys = store.take_claims();
+    let keys = store.take_claims();
     store.store.close().await?;
 
-    let store = RecordingStore::new(EmbeddedStore::<E>::open(config()?).await?);
+    let store = open_embedded::<E>(directory).await?;
     states::fill(&store, "Größe/注文 🛒").await?;
     commit_user_writes(&store, async |tx: &mut EmbeddedTx| {
         tx.put("Lager", "Äpfel".as_bytes(), "7")?;
@@ -99,6 +101,33 @@ async fn embedded<E: Engine>(directory: &Path) -> Result<()> {
     })
     .await?;
     call_all_twice(&store).await?;
+    leave_embedded(store, keys, directory).await
+}
+
+/// Adds records and unfinished work to the store of 0.1.0 in `directory`, which has the original format and no queues.
+async fn continue_embedded<E: Engine>(directory: &Path) -> Result<()> {
+    let mut keys = Vec::new();
+    for line in std::fs::read_to_string(directory.join("records.jsonl"))?.lines() {
+        let (scope, id, _): (String, String, serde::de::IgnoredAny) = serde_json::from_str(line)?;
+        keys.push((DedupKey::new(Scope::new(scope)?, MessageId::new(id)?), None));
+    }
+    let store = open_embedded::<E>(directory).await?;
+    states::fill(&store, "after the upgrade").await?;
+    unfinished::outbox(&store.store).await?;
+    leave_embedded(store, keys, directory).await
+}
+
+async fn open_embedded<E: Engine>(directory: &Path) -> Result<RecordingStore<EmbeddedStore<E>>> {
+    let config = EmbeddedConfig::builder(directory.join("store")).log_bytes(64 << 10).cache_bytes(1 << 20);
+    Ok(RecordingStore::new(EmbeddedStore::open(config.build()?).await?))
+}
+
+/// Adds the unfinished work, and leaves the store open. `keys` are those that were claimed before it was opened.
+async fn leave_embedded<E: Engine>(
+    store: RecordingStore<EmbeddedStore<E>>,
+    mut keys: Vec<(DedupKey, Option<Fingerprint>)>,
+    directory: &Path,
+) -> Result<()> {
     unfinished::leave(&store.store, directory).await?;
     keys.extend(store.take_claims());
     write_record_files(&store, keys, directory).await?;
@@ -188,7 +217,7 @@ async fn commit_user_writes<S: TransactionalStore>(
 /// reopened.
 async fn write_record_files<S: DedupStore>(
     store: &S,
-    keys: Vec<(DedupKey, Option<einmal::Fingerprint>)>,
+    keys: Vec<(DedupKey, Option<Fingerprint>)>,
     directory: &Path,
 ) -> Result<()> {
     let (mut lines, mut seen) = (String::new(), std::collections::HashSet::new());

@@ -8,9 +8,10 @@ use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
-use einmal::{
-    Capabilities, DedupKey, DedupStore, Fingerprint, Purged, Stats, StoreError, TransactionalStore, TxAnswer,
-};
+use einmal::identity::Fingerprint;
+use einmal::store::transactional::TxAnswer;
+use einmal::store::{Capabilities, Purged, Stats};
+use einmal::{DedupKey, DedupStore, StoreError, TransactionalStore};
 
 pub const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use einmal::operator::{Filter, Operator, RedriveCounts};
 use einmal::relay::Outgoing;
-use einmal::store::queue::{QueueName, Which};
+use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::{Ack, Incoming, Worker, WorkerConfig};
 use einmal::{DedupStore, Delivery, Handler, Idempotent, Policy, Position, Scope, Settings};
 use einmal_http::{Accept, Body, IdempotencyLayer, Respond};
@@ -47,9 +47,9 @@ pub fn delivery(topic: &str, offset: i64, id: &str) -> Delivery {
         .with_headers(vec![("message-id".into(), Some(id.to_owned().into())), ("empty".into(), None)])
 }
 
-/// Builds the consumer `payments`, which stores its dead letters. `keep_letters` is the released name for that.
+/// Builds the consumer `payments`, which stores its dead letters.
 pub fn payments<S: DedupStore, H: Handler>(store: S, handler: H) -> Result<Idempotent<S, H>> {
-    let settings = Settings::new(Scope::new("payments")?).policy(policy()?).keep_letters();
+    let settings = Settings::new(Scope::new("payments")?).policy(policy()?).store_dead_letters();
     Ok(Idempotent::new(store, handler, settings)?)
 }
 
@@ -126,15 +126,15 @@ pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
             stats.name, stats.waiting, stats.dead_letters
         ));
     }
-    for list_kind in [Which::Waiting, Which::Dead] {
+    for list_kind in [ListKind::Waiting, ListKind::Dead] {
         for entry in queue.list(&QueueName::new("invoices")?, list_kind, None, 100).await?.entries {
-            let message = Outgoing::of_listed(&entry).context("an outbox message is unreadable")?;
+            let message = Outgoing::from_listed(&entry).context("an outbox message is unreadable")?;
             let history = (entry.history.failures, entry.history.last_error, entry.reason);
             lines.push(format!("message {} after {history:?}", describe_message(&message)));
         }
     }
     for archived in [false, true] {
-        for dead_letter in operator.letters(&Filter { archived, ..Filter::default() }, 100).await? {
+        for dead_letter in operator.dead_letters(&Filter { archived, ..Filter::default() }, 100).await? {
             let (key, reason) =
                 (dead_letter.key.map(|key| key.to_string()), (dead_letter.reason, dead_letter.error));
             let content = dead_letter
@@ -160,7 +160,7 @@ pub async fn inspect<S: DedupStore + Clone>(store: &S) -> Result<String> {
     Ok(lines.join("\n") + "\n")
 }
 
-/// Polls until `condition` holds. This can't use `einmal_services::wait`, which the released commits don't have.
+/// Polls until `condition` holds.
 pub async fn until(description: &str, mut condition: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let poll = async {
         while !condition().await? {

@@ -1,8 +1,9 @@
 //! Runs a PostgreSQL inbox in both modes that write each record once.
 
 use anyhow::Result;
+use einmal::options::InboxMode;
 use einmal::worker::{Assignment, Incoming, Lanes, Worker, WorkerConfig};
-use einmal::{Context, Failure, Idempotent, InboxMode, Reply, Scope, Settings, TxHandler};
+use einmal::{Context, Failure, Idempotent, Reply, Scope, Settings, TxHandler};
 use einmal_postgres::{PostgresStore, PostgresTx};
 use tokio_util::sync::CancellationToken;
 

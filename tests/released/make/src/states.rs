@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Failing, Rules, SettleAnswer, Token};
-use einmal::{DedupKey, DedupStore, DedupStoreExt, FailReason, Fingerprint, MessageId, Scope};
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, FailReason, Failing, Rules, SettleAnswer, Token};
+use einmal::identity::Fingerprint;
+use einmal::store::DedupStoreExt;
+use einmal::{DedupKey, DedupStore, MessageId, Scope};
 
 use crate::recording_store::CENTURY;
 

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use async_trait::async_trait;
-use einmal::{Failure, SledConfig, SledStore, StepDatabase, StepRow};
+use einmal::handling::{StepDatabase, StepRow};
+use einmal::{Failure, SledConfig, SledStore};
 use einmal_app::step_table;
 use sqlx::{MySqlPool, PgPool, Row, SqlitePool};
 

@@ -3,9 +3,9 @@
 use std::ops::Deref;
 
 use anyhow::{Result, ensure};
-use einmal::{
-    Answer, DedupKey, DedupStore, Fingerprint, Idempotent, MessageId, Scope, Settings, StepDatabase, Steps,
-};
+use einmal::handling::StepDatabase;
+use einmal::identity::Fingerprint;
+use einmal::{Answer, DedupKey, DedupStore, Idempotent, MessageId, Scope, Settings, Steps};
 use futures_util::future::BoxFuture;
 
 use crate::service::policy;

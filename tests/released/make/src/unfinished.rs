@@ -10,7 +10,7 @@ use einmal::jobs::{Job, Jobs, Status};
 use einmal::operator::{Actor, Decision, Filter, Operator, RedriveOptions};
 use einmal::outbox::{Message, Outbox, Sender};
 use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
-use einmal::store::queue::{QueueName, Which};
+use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::{Assignment, Incoming};
 use einmal::{
     Context, DedupKey, DedupStore, Delivery, Failure, Idempotent, MessageId, Position, Reply, Scope, Settings,
@@ -72,7 +72,7 @@ pub async fn outbox<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let attempted = async {
         let _stop = stop.clone().drop_guard();
         until("the relay has attempted every key", async || {
-            let waiting = queue.list(&name, Which::Waiting, None, 10).await?.entries;
+            let waiting = queue.list(&name, ListKind::Waiting, None, 10).await?.entries;
             Ok(waiting.len() == 2 && waiting.iter().any(|entry| entry.history.failures == 1))
         })
         .await
@@ -200,7 +200,7 @@ async fn dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
         let phase = store.get(&third).await?.map(|record| record.phase);
         let counts =
             operator.redrives().await?.first().map(|redrive| (redrive.counts.done, redrive.counts.under_way));
-        let remaining = operator.letters(&filter(&ids[..5]), 5).await?.len();
+        let remaining = operator.dead_letters(&filter(&ids[..5]), 5).await?.len();
         let started = matches!(phase, Some(einmal::claim::Phase::InProgress { started: true, .. }));
         Ok(started && counts == Some((2, 1)) && remaining == 3)
     })
@@ -229,7 +229,7 @@ async fn indexed_dead_letters<S: DedupStore + Clone>(store: &S) -> Result<()> {
     Operator::new(store.clone()).groups(&Filter::default()).await?;
     let (queue, index) = (store.queue().context("the store has no queue")?, "einmal:index:consumer:imports");
     ensure!(
-        queue.list(&QueueName::new(index)?, Which::Dead, None, 9).await?.entries.len() == 1,
+        queue.list(&QueueName::new(index)?, ListKind::Dead, None, 9).await?.entries.len() == 1,
         "no index was stored"
     );
     Ok(())
@@ -259,7 +259,7 @@ async fn waiting_messages<S: DedupStore + Clone>(store: &S) -> Result<()> {
         let operator = Operator::new(store.clone());
         let held = Filter { ids: vec!["b1".to_owned()], ..Filter::default() };
         until("both workers have tried both keys", async || {
-            Ok(effects.all().len() == 6 && operator.letters(&held, 9).await?.len() == 2)
+            Ok(effects.all().len() == 6 && operator.dead_letters(&held, 9).await?.len() == 2)
         })
         .await?;
         // Four events wait, and one entry holds the key of the dead letter.
@@ -295,7 +295,7 @@ async fn shared_payloads<S: DedupStore + Clone>(store: &S) -> Result<()> {
         }
         let filter = Filter { scope: Some("parcels".into()), ..Filter::default() };
         until("the worker has tried both keys", async || {
-            Ok(effects.all().len() == 3 && operator.letters(&filter, 9).await?.len() == 1)
+            Ok(effects.all().len() == 3 && operator.dead_letters(&filter, 9).await?.len() == 1)
         })
         .await?;
         waiting::until_queue_length(store, "consumer:parcels", 5).await
@@ -305,7 +305,7 @@ async fn shared_payloads<S: DedupStore + Clone>(store: &S) -> Result<()> {
     let (queue, name) =
         (store.queue().context("the store has no queue")?, QueueName::new("consumer:parcels")?);
     let mut copies = 0;
-    for kind in [Which::Waiting, Which::Dead] {
+    for kind in [ListKind::Waiting, ListKind::Dead] {
         let entries = queue.list(&name, kind, None, 9).await?.entries;
         copies += entries.iter().filter(|entry| entry.body.len() > waiting::PADDING).count();
     }
