@@ -1,5 +1,4 @@
-//! Backward-compatibility tests: programs that were written against a release must compile, and stores that a release
-//! wrote must open. See README.md.
+//! Compatibility tests: the stores that a release wrote must open, and a rolling upgrade must work. See README.md.
 #![allow(
     missing_docs,
     missing_debug_implementations,
@@ -10,14 +9,11 @@
     clippy::indexing_slicing,
     clippy::missing_errors_doc,
     clippy::type_complexity,
-    clippy::needless_question_mark,
-    clippy::unused_unit,
     reason = "this is user-style test code, which reports errors by panicking"
 )]
 
-mod own;
+mod rolling_upgrade;
 mod stored_data;
-mod surface;
 
 // These modules generated the test data, and must give the same results with the current code.
 #[path = "make/src/broker_ids.rs"]

@@ -53,7 +53,8 @@ const QUICK_STEPS: &[Step] = &[
 
 const COMPILING_STEPS: &[Step] = &[
     ("lints", lints),
-    ("docs, and the API of the releases", released_api),
+    ("docs, and their front pages", api_docs),
+    ("the programs of the last release", api::programs::check),
     ("core, app, PostgreSQL and Redis without features", lints_without_features),
 ];
 
@@ -172,9 +173,8 @@ pub(crate) const DOC_ARGS: [&str; 8] = [
     "--bin=einmal?*",
 ];
 
-/// The same run of rustdoc lists the API and fails on a warning in any crate's docs.
-fn released_api(root: &Path) -> Result<()> {
-    api::check(root, with_clippy_env(cargo(root))?)
+fn api_docs(root: &Path) -> Result<()> {
+    api::check_docs(root, with_clippy_env(cargo(root))?)
 }
 
 fn docs(root: &Path) -> Result<()> {

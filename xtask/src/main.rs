@@ -43,8 +43,8 @@ enum Task {
     Platforms,
     /// Run `check`, then `test`.
     Ci,
-    /// Check that the public API still has everything that the releases had.
-    Api(api::Args),
+    /// Check the docs of the API, and that the last release's examples and listings still compile.
+    Api,
     /// Run the seeded simulation of workers and relays under overlapping faults.
     Simulate(simulate::Args),
     /// Run workers under random faults, then check that nothing was lost or duplicated.
@@ -79,7 +79,7 @@ fn run(task: &Task) -> Result<()> {
     match task {
         Task::Test(args) => test::run(root, args),
         Task::Setup => setup::run(root, None, einmal_services::is_long_suite()),
-        Task::Api(args) => api::run(root, args),
+        Task::Api => api::run(root),
         Task::Simulate(args) => simulate::run(root, args),
         Task::Check(args) => check::run(root, args),
         Task::Platforms => platforms::run(root),

@@ -271,11 +271,11 @@ mod tests {
     }
 
     #[test]
-    fn rollback_script_shares_the_build_of_the_tests() {
+    fn upgrade_script_shares_the_build_of_the_tests() {
         let command = cargo_test(Path::new("/"), &Args { services: true, ..Args::default() });
         let arguments: Vec<_> = command.get_args().map(|word| word.to_str().unwrap()).collect();
         let expected = format!("cargo {} ", arguments.join(" "));
-        assert!(include_str!("../../tests/released/rollback.sh").contains(&expected), "{expected}");
+        assert!(include_str!("../../tests/released/upgrade.sh").contains(&expected), "{expected}");
     }
 
     #[test]

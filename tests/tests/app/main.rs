@@ -24,6 +24,7 @@ mod pull;
 mod rebuild;
 mod retries;
 mod routing_keys;
+mod send_futures;
 mod settings;
 mod wide_numbers;
 mod without_ids;

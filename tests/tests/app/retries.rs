@@ -5,7 +5,6 @@ mod inbox;
 mod incidents;
 mod key_order;
 mod priority;
-mod rollback;
 mod shared_row;
 
 use einmal::DedupStore;

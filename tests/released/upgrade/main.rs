@@ -1,5 +1,5 @@
-//! The released counterpart of the service in `tests/tests/app/retries/inbox.rs`, ordered by key and with durable
-//! retries. It shuts down when its standard input is closed.
+//! The counterpart of the service in `rolling_upgrade.rs`, which `upgrade.sh` builds with the code of the last release.
+//! It shuts down when its standard input is closed.
 
 use anyhow::{Result, bail};
 use einmal_app::postgres::PostgresTx;
@@ -14,7 +14,7 @@ async fn book(Json(number): Json<i32>, tx: &mut PostgresTx) -> Result<()> {
 async fn main() -> Result<()> {
     let args: Vec<_> = std::env::args().collect();
     let [_, postgres, brokers, topic] = &args[..] else {
-        bail!("usage: released-service POSTGRES BROKERS TOPIC")
+        bail!("usage: released-upgrade POSTGRES BROKERS TOPIC")
     };
     let consumer = Kafka::from_vars([("KAFKA_BROKERS", brokers)])?.subscribe(topic, topic).order_by_key();
     let closed = tokio::task::spawn_blocking(|| std::io::stdin().lines().count());

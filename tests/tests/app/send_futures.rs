@@ -1,17 +1,18 @@
-//! Checks that the released async functions return `Send` futures, so that users can spawn them.
+//! Checks that the public async functions return `Send` futures, so that users can spawn them.
 #![allow(dead_code, clippy::too_many_arguments, reason = "these functions only have to compile")]
 
 use std::convert::Infallible;
+use std::future::Ready;
 use std::ops::DerefMut;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Failing, SettleAnswer, Verb};
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Failing, SettleAnswer, Transition};
+use einmal::store::DedupStoreExt;
 use einmal::worker::{Summary, Worker, WorkerError};
 use einmal::{
-    Answer, DedupKey, DedupStoreExt, Delivery, Disposition, Effect, Idempotent, MessageId, RunError,
-    SledConfig, SledStore, SledTx, StoreError, Unsettled,
+    Answer, Context, DedupKey, Delivery, Disposition, Failure, Idempotent, MessageId, RunError, SledConfig,
+    SledStore, SledTx, StoreError,
 };
 use einmal_amqp::{
     AmqpConfig, AmqpConsumer, AmqpError, AmqpSource, AmqpWorker, AmqpWorkerError, DeadLetterQueue,
@@ -22,10 +23,10 @@ use einmal_http::{IdempotencyLayer, Inbox};
 use einmal_kafka::{KafkaConsumer, KafkaError, KafkaWorker, KafkaWorkerError};
 use einmal_postgres::tokio_postgres::Row;
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx, migrate};
-use einmal_testkit::{Fate, Faults, Hand, Handle, ManualClock};
+use einmal_testkit::{Faults, Handle, ManualClock, Settlement, SourceController};
 use tokio_util::sync::CancellationToken;
 
-use super::HandlerFn;
+type HandlerFn = fn(Context) -> Ready<Result<(), Failure>>;
 
 /// Compiles only if the future is `Send` and its output is `T`.
 fn assert_send<T>(_: impl Future<Output = T> + Send) {}
@@ -39,20 +40,13 @@ fn idempotent(
     assert_send::<Disposition>(idempotent.process(delivery, stop));
     let work = || async { Ok::<_, Infallible>(1_u8) };
     assert_send::<Result<Answer<u8>, RunError<Infallible>>>(idempotent.run(key, None, work));
-    let work = |claim: Claim| async move {
-        Ok::<Effect, Infallible>(Bytes::from(vec![0; claim.attempt() as usize]).into())
-    };
-    assert_send::<Result<Answer<Bytes>, RunError<Infallible>>>(idempotent.run_claimed(key, None, work));
-    assert_send::<Result<bool, StoreError>>(idempotent.has_answer(key));
-    assert_send::<Result<bool, Unsettled>>(idempotent.commit_alone(Effect::from(())));
-    assert_send::<()>(idempotent.after_conflict(1));
     assert_send::<()>(idempotent.wait_for(key, Duration::ZERO));
 }
 
 fn store(store: &SledStore, config: SledConfig, request: ClaimRequest, claim: &Claim) {
     assert_send::<Result<SledStore, StoreError>>(SledStore::open(config));
     assert_send::<Result<ClaimAnswer, StoreError>>(store.claim(request));
-    assert_send::<Result<SettleAnswer, StoreError>>(store.settle(claim, Verb::Renew));
+    assert_send::<Result<SettleAnswer, StoreError>>(store.settle(claim, Transition::Renew));
     assert_send::<Result<SettleAnswer, StoreError>>(store.started(claim));
     assert_send::<Result<SettleAnswer, StoreError>>(store.renew(claim));
     assert_send::<Result<SettleAnswer, StoreError>>(store.complete(claim, None));
@@ -107,11 +101,11 @@ fn postgres(store: &PostgresStore, config: &PostgresConfig, tx: &PostgresTx) {
     assert_send::<Result<u64, StoreError>>(tx.execute("DELETE FROM t WHERE id = $1", &[&"1"]));
 }
 
-fn testkit(clock: &ManualClock, faults: &Faults, controller: &Hand, handle: &Handle) {
+fn testkit(clock: &ManualClock, faults: &Faults, controller: &SourceController, handle: &Handle) {
     assert_send::<()>(clock.wait_for_sleepers(1));
     assert_send::<()>(faults.wait_hanging(1));
     assert_send::<()>(controller.wait_taken(1));
     assert_send::<()>(controller.wait_idle());
-    assert_send::<Vec<Fate>>(controller.wait_all());
-    assert_send::<Fate>(handle.wait());
+    assert_send::<Vec<Settlement>>(controller.wait_all());
+    assert_send::<Settlement>(handle.wait());
 }

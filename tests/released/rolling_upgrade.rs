@@ -1,0 +1,194 @@
+//! A rolling upgrade from the last release, on one PostgreSQL store and one Kafka group. `upgrade.sh` runs this test.
+//!
+//! A message's ID and payload are its number, and its key is that number's last digit. The keys are dealt to the
+//! partitions in turn, so three consecutive keys cover all partitions, whichever version owns them.
+
+use std::process::{Child, Command, Stdio};
+
+use einmal::operator::{Filter, Operator};
+use einmal::store::queue::Wake;
+use einmal::{DedupKey, DedupStore, MessageId, Scope};
+use einmal_app::{Json, Kafka, Service, handler, store};
+use einmal_postgres::{PostgresStore, PostgresTx};
+use einmal_services::postgres::Cluster;
+use einmal_services::wait::until_async;
+use einmal_test_support::service::Running;
+use einmal_tests::inbox_worker::connect;
+use einmal_tests::kafka::{CustomRecord, Topic};
+use einmal_tests::running::WAIT_TIMEOUT;
+use tokio_postgres::Client;
+
+const KEYS: i32 = 10;
+const PARTITIONS: u8 = 3;
+
+/// A message fails while its number is in the table `broken`.
+const SCHEMA: &str = "CREATE TABLE ledger (number int, version text, position serial);
+    CREATE TABLE broken (number int);
+    CREATE FUNCTION book(int, text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+        IF $1 IN (TABLE public.broken) THEN RAISE 'a bug'; END IF;
+        INSERT INTO public.ledger VALUES ($1, $2);
+    END $$";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a service of the last release"]
+async fn each_message_runs_once_and_in_order_during_a_rolling_upgrade() {
+    let topic = Topic::for_test("upgrade", PARTITIONS.into(), &[]).await.unwrap().unwrap();
+    let folder = einmal_services::server_folder().unwrap();
+    let server = Cluster::make(folder.path()).unwrap().unwrap();
+    server.start(&[]).unwrap();
+    let url = server.address();
+    let client = connect(&url, "public").await.unwrap();
+    client.batch_execute(SCHEMA).await.unwrap();
+    let mut traffic = Traffic { topic: &topic, client, end: 0, sent: 0 };
+
+    // The release creates the schema, and stores the messages of three keys.
+    let mut released = start_released(&url, &topic);
+    traffic.break_keys([0, 1, 2]).await;
+    traffic.send_rounds(5);
+    traffic.until_committed().await;
+
+    // Today's service migrates the schema, and joins the group.
+    let store = store::postgres(&url).await.unwrap();
+    let current = start_current(store.clone(), &topic);
+    until_async("both versions to handle one round of messages", WAIT_TIMEOUT, async || {
+        let start = traffic.end;
+        traffic.send_rounds(1);
+        traffic.until_committed().await;
+        let sql = "SELECT DISTINCT version FROM ledger WHERE number >= $1";
+        traffic.client.query(sql, &[&start]).await.unwrap().len() == 2
+    })
+    .await;
+
+    // Both versions store the messages of three more keys, and retry more often than `max_attempts` allows.
+    let failing = traffic.break_keys([3, 4, 5]).await;
+    traffic.send_rounds(5);
+    traffic.send_duplicates();
+    traffic.until_committed().await;
+    for number in [0, 1, 2].into_iter().chain(failing) {
+        let key =
+            DedupKey::new(Scope::new(&topic.name).unwrap(), MessageId::new(number.to_string()).unwrap());
+        until_async("six failures", WAIT_TIMEOUT, async || {
+            wake(&store).await;
+            store.get(&key).await.unwrap().is_some_and(|record| record.counters.failures >= 6)
+        })
+        .await;
+    }
+
+    // New messages arrive for the first three keys while their stored messages run.
+    traffic.client.batch_execute("DELETE FROM broken WHERE number < 3").await.unwrap();
+    until_async("the first three keys to catch up", WAIT_TIMEOUT, async || {
+        wake(&store).await;
+        traffic.send_rounds(1);
+        traffic.until_committed().await;
+        let booked = traffic.booked().await;
+        [40, 41, 42].iter().all(|number| booked.contains(number))
+    })
+    .await;
+
+    // The release leaves while messages arrive. Today's service takes over its partitions and its stored messages.
+    traffic.send_rounds(5);
+    drop(released.stdin.take());
+    traffic.send_rounds(5);
+    until_async("the release to stop", WAIT_TIMEOUT, async || released.try_wait().unwrap().is_some()).await;
+    assert!(released.wait().unwrap().success());
+    traffic.client.batch_execute("DELETE FROM broken").await.unwrap();
+    traffic.send_duplicates();
+    traffic.send_rounds(5);
+    traffic.until_committed().await;
+    until_async("no message to wait", WAIT_TIMEOUT, async || wake(&store).await == 0).await;
+    current.stop().await.unwrap();
+
+    let dead_letters = Operator::new(store).dead_letters(&Filter::default(), 10).await.unwrap();
+    assert!(dead_letters.is_empty(), "{dead_letters:?}");
+    assert_eq!(by_key(traffic.booked().await), by_key(Vec::from_iter(0..traffic.end)));
+}
+
+/// The service stops when its standard input is closed, and so also when the test fails.
+fn start_released(url: &str, topic: &Topic) -> Child {
+    let program = std::env::var_os("EINMAL_RELEASED_SERVICE").expect("upgrade.sh sets this variable");
+    Command::new(program).args([url, &topic.brokers, &topic.name]).stdin(Stdio::piped()).spawn().unwrap()
+}
+
+fn start_current(store: PostgresStore, topic: &Topic) -> Running {
+    async fn book(Json(number): Json<i32>, tx: &mut PostgresTx) -> anyhow::Result<()> {
+        tx.execute("SELECT public.book($1, 'current')", &[&number]).await?;
+        Ok(())
+    }
+    let kafka = Kafka::from_vars([("KAFKA_BROKERS", &topic.brokers)]).unwrap();
+    let consumer = kafka.subscribe(&topic.name, &topic.name).order_by_key();
+    Running::start(Service::builder(store).consume(consumer, handler(book)))
+}
+
+/// Skips the delays of the stored messages, and returns their number.
+async fn wake(store: &PostgresStore) -> u64 {
+    let queues = store.queue().unwrap();
+    let mut waiting = 0;
+    for counts in queues.look().await.unwrap() {
+        queues.in_order().unwrap().wake(&counts.queue, Wake::Soonest(1000)).await.unwrap();
+        waiting += counts.waiting;
+    }
+    waiting
+}
+
+/// Groups the numbers by their keys, and keeps the order within each key.
+fn by_key(mut numbers: Vec<i32>) -> Vec<i32> {
+    numbers.sort_by_key(|number| number % KEYS);
+    numbers
+}
+
+/// The messages that the test sends, and their effects.
+struct Traffic<'a> {
+    topic: &'a Topic,
+    client: Client,
+    /// The number of the next new message.
+    end: i32,
+    /// The number of records in the topic, including duplicates.
+    sent: usize,
+}
+
+impl Traffic<'_> {
+    /// Makes the next message of each key fail, and returns their numbers.
+    async fn break_keys(&self, keys: [i32; 3]) -> [i32; 3] {
+        let numbers = keys.map(|key| self.end + key);
+        self.client.execute("INSERT INTO broken SELECT unnest($1::int[])", &[&&numbers[..]]).await.unwrap();
+        numbers
+    }
+
+    /// Each round has one new message for each key.
+    fn send_rounds(&mut self, rounds: i32) {
+        let start = self.end;
+        self.end += rounds * KEYS;
+        self.send_from(start);
+    }
+
+    fn send_duplicates(&mut self) {
+        self.send_from(0);
+    }
+
+    fn send_from(&mut self, start: i32) {
+        let messages = (start..self.end).map(|number| (number % KEYS, number.to_string()));
+        let messages = Vec::from_iter(messages.map(|(key, id)| (key, key.to_string(), id)));
+        let records = messages.iter().map(|(digit, key, id)| CustomRecord {
+            partition: digit % i32::from(PARTITIONS),
+            id: Some(id),
+            key: Some(key.as_bytes()),
+            payload: Some(id.as_bytes()),
+            headers: Vec::new(),
+        });
+        self.topic.send(&Vec::from_iter(records)).unwrap();
+        self.sent += messages.len();
+    }
+
+    /// Waits until every record has been handled or stored.
+    async fn until_committed(&self) {
+        until_async("all offsets to be committed", WAIT_TIMEOUT, async || {
+            self.topic.committed().unwrap().iter().sum::<usize>() == self.sent
+        })
+        .await;
+    }
+
+    async fn booked(&self) -> Vec<i32> {
+        let rows = self.client.query("SELECT number FROM ledger ORDER BY position", &[]).await.unwrap();
+        rows.iter().map(|row| row.get(0)).collect()
+    }
+}
