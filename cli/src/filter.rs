@@ -30,7 +30,7 @@ pub(crate) struct FilterArgs {
     #[arg(long, allow_hyphen_values = true)]
     id: Vec<OsString>,
     /// Match dead letters whose own ID, as shown by dead-letters --list, starts with this text.
-    #[arg(long, alias = "letter", value_name = "ID", value_parser = not_empty)]
+    #[arg(long, value_name = "ID", value_parser = not_empty)]
     dead_letter: Option<String>,
     /// Match this header. Repeat the flag to require several. An outbox message's address counts as the header
     /// einmal-address.

@@ -41,7 +41,7 @@ enum StateArg {
     #[value(alias = "waiting-to-run")]
     Released,
     /// The message has failed permanently, and its dead letter is not published yet.
-    #[value(aliases = ["owed", "being-dead-lettered"])]
+    #[value(alias = "being-dead-lettered")]
     DeadLetterPending,
     /// The message has been dead-lettered.
     Failed,

@@ -97,9 +97,8 @@ pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result
     };
     let Some(is_changed) = store::with_store(global, work).await? else { return Ok(Exit::NotDone) };
     if global.json {
-        let still_running = parts.still_running(&scope);
         json(
-            &json!({ "action": "pause", "scope": scope, "changed": is_changed, "still_running": still_running }),
+            &json!({ "action": "pause", "scope": scope, "changed": is_changed, "still_running": parts.endpoints }),
         )?;
     } else {
         outln!("{} To continue, run `{}`.", parts.summary(&scope), resume_command(&scope));
@@ -128,15 +127,8 @@ impl RunningParts {
         self.reports.iter().any(|report| report.scope == *scope)
     }
 
-    fn still_running(&self, scope: &Scope) -> Vec<String> {
-        let too_old = self.reports.iter().filter(|report| report.scope == *scope && !report.obeys_pause);
-        let too_old = too_old.map(|report| format!("the outdated worker {}", stats::host_and_pid(report)));
-        too_old.chain(self.endpoints.clone()).collect()
-    }
-
     /// Warns of everything that the pause would not stop. Returns advice if it would stop nothing that is running.
     fn warn(&self, scope: &Scope) -> Option<&'static str> {
-        warn_about_old_workers(&self.reports, scope);
         for endpoint in &self.endpoints {
             errln!(
                 "Warning: {} can't be paused, so every request still runs its handler.",
@@ -160,30 +152,18 @@ impl RunningParts {
 
     fn summary(&self, scope: &Scope) -> String {
         let name = sanitize(scope.as_str());
-        let still_running = self.still_running(scope);
-        if !still_running.is_empty() {
-            let parts = sanitize(still_running.join(", "));
+        if !self.endpoints.is_empty() {
+            let parts = sanitize(self.endpoints.join(", "));
             format!("\"{name}\" is only partly paused. Its handlers keep running in {parts}.")
         } else if self.has_worker(scope) {
             format!("\"{name}\" is paused.")
         } else {
-            // Relays, plain calls and the endpoints of older versions don't report themselves.
+            // Relays and plain calls don't report themselves.
             format!(
                 "The pause of \"{name}\" is stored, but no running worker reports this scope. Webhooks in wait mode, HTTP \
                  routes, relays, calls of `Idempotent` and workers in the mode `Off` can't be paused, and keep running."
             )
         }
-    }
-}
-
-/// Warns about each worker of `scope` that ignores a pause.
-pub(crate) fn warn_about_old_workers(reports: &[Report], scope: &Scope) {
-    for report in reports.iter().filter(|report| report.scope == *scope && !report.obeys_pause) {
-        errln!(
-            "Warning: the worker {} keeps running messages and redrives, because its version can't be paused. Stop \
-             or upgrade it.",
-            sanitize(stats::host_and_pid(report))
-        );
     }
 }
 

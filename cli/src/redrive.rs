@@ -175,12 +175,8 @@ async fn redrive(
     }
     let mut pauses = store.operator.pauses().await?;
     pauses.retain(|pause| selection.groups().iter().any(|group| pause.holds_queue(&group.example.queue)));
-    if !pauses.is_empty() {
-        let reports = crate::stats::workers(store).await.reports.unwrap_or_default();
-        for pause in &pauses {
-            errln!("{}", follow::describe_pause(pause));
-            crate::pause::warn_about_old_workers(&reports, &pause.scope);
-        }
+    for pause in &pauses {
+        errln!("{}", follow::describe_pause(pause));
     }
     if args.dry_run {
         errln!("Dry run: nothing was changed.");

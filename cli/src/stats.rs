@@ -165,7 +165,6 @@ pub(crate) fn queue_table(queues: &[Queue]) -> Table<4> {
 
 fn worker_state(report: &Report, is_scope_paused: bool) -> &'static str {
     match report {
-        Report { obeys_pause: false, .. } if is_scope_paused => "running: too old to pause",
         Report { paused: true, .. } if is_scope_paused => "paused",
         _ if is_scope_paused => "pausing",
         Report { paused: true, .. } => "resuming",

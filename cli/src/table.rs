@@ -21,7 +21,7 @@ fn state_colour(state: &str) -> Option<Color> {
         "done" | "running" => Some(Color::Green),
         "pausing" | "resuming" => Some(Color::Cyan),
         "scheduled" | "paused" | "degraded" | "waiting" | "stopping" | "stopped" => Some(Color::Yellow),
-        "halted" | "circuit breaker open" | "not ready" | "running: too old to pause" => Some(Color::Red),
+        "halted" | "circuit breaker open" | "not ready" => Some(Color::Red),
         _ => None,
     }
 }

@@ -75,8 +75,8 @@ pub struct Stats {
     /// The size on disk in bytes, or `None` if the store has no disk or the size is unknown.
     pub bytes_on_disk: Option<u64>,
     /// How many more keys fit before the store or its fullest scope reaches its limit, or `None` if that is unknown.
-    // Not serialized, because earlier versions of the `einmal` command read this struct from a worker's socket, and
-    // could not decode an extra field.
+    // Not serialized, because this struct is part of the protocol on an embedded store's socket, which has no room for
+    // another field.
     #[serde(skip)]
     pub keys_left: Option<u64>,
     /// How many keys the store holds when it reaches a limit on keys, if all scopes grow in proportion. `None` stands

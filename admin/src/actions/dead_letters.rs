@@ -215,7 +215,7 @@ async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Re
         @for pause in pauses {
             p.notice.warn {
                 strong { (short_text(pause.scope.as_str())) }
-                " is paused. The redrive starts when you resume it on the overview. Workers of version 0.1.1 ignore the pause."
+                " is paused. The redrive starts when you resume it on the overview."
             }
         }
     })
@@ -262,7 +262,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
         (
             "needs-id",
             preview.needs_id,
-            "will be identified again: the ID is missing or used by a different message. A worker of version 0.1.3 or later will run each new ID once.",
+            "will be identified again: the ID is missing or used by a different message. A worker will run each new ID once.",
         ),
         ("unreadable", preview.unreadable, "will be skipped: the dead letter cannot be read."),
         (

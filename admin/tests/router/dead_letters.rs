@@ -58,9 +58,6 @@ async fn cause_that_names_tenants_and_hosts_is_one_group_headed_by_the_error() {
     let list = open(&router, "/letters").await;
     list.assert_shows(&["4tenant <name>: <host>: certificate expired", "2tenant acme", "1tenant acme"]);
     assert!(!list.visible().contains(prefix));
-    // Version 0.1.2 showed this ID for the first tenant.
-    let released = open(&router, "/letters?group=25943832cd").await.link_after("redrive-group");
-    open(&router, &released).await.assert_shows(&["Redrive 2 dead letters?"]);
     open(&router, &list.link_after("redrive-group")).await.assert_shows(&["Redrive 4 dead letters?"]);
     confirm(&router, &list.link_after("archive-group"), "").await;
     assert_eq!(fixture.dead_letter_ids(false).await, ["a", "b", "m5"]);

@@ -2,7 +2,7 @@
 //!
 //! Each round runs the `worker`, Kafka, RabbitMQ and HTTP benchmarks once, briefly. Ratios are taken within a round.
 //! With `--against`, another build of those programs runs in the same rounds, so their command lines and the names of
-//! their figures must stay compatible with earlier releases.
+//! their figures must stay compatible with the last release.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -83,7 +83,7 @@ fn commands(shrink: u32, is_this_build: bool) -> Vec<String> {
         "amqp_throughput --rounds 1 --queues quorum --prefetch 1024 --subjects many,fjall",
         50_000,
     ));
-    let http = "http --rounds 1 --million 0 --connections 64 --keys fresh --subjects bare,fjall";
+    let http = "http --rounds 1 --connections 64 --keys fresh --subjects bare,fjall";
     all.push(format!("{http} --seconds {}", 1.5 / f64::from(shrink)));
     all
 }

@@ -21,7 +21,7 @@ pub(super) async fn run(global: &GlobalArgs, args: &KafkaArgs) -> Result<Exit> {
     store::with_store(global, async |store| {
         store.require_write("this command")?;
         errln!("This copies the dead letters from the topic {} into {}.", sanitize(&args.topic), store.name);
-        // Scripts for version 0.1.1 can't pass --yes, and copying changes nothing on the broker.
+        // A script needs no --yes, because copying changes nothing on the broker.
         let has_terminal = stdin().is_terminal() && stderr().is_terminal();
         if has_terminal && !store.confirm(global, &args.confirmation, "Copy them?").await? {
             return Ok(Exit::NotDone);

@@ -46,7 +46,7 @@ pub(super) async fn run(global: &GlobalArgs, store: &mut Store, args: &ReleaseAr
         json(&json!({ "action": "release-held", "queue": queue, "keys": keys }))?;
     } else if keys > 0 {
         outln!("Ordering keys being released: {keys}.");
-        errln!("This needs a worker that is newer than 0.1.3. Follow the progress:  einmal queue retries");
+        errln!("Follow the progress:  einmal queue retries");
         explain_wait(store, &queue).await?;
     }
     Ok(if keys > 0 { Exit::Success } else { Exit::NotDone })

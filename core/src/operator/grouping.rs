@@ -15,7 +15,6 @@ mod words;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::iter::once_with;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -47,11 +46,6 @@ impl Pattern {
         Self { group: names::mask(&group, carried), variant }.stabilized(error)
     }
 
-    /// Returns the pattern of version 0.1.2, which retained prefixes and names. Scripts and links still use its IDs.
-    pub(super) fn released(error: &str) -> Self {
-        scan::mask(error).stabilized(error)
-    }
-
     /// Returns the text of the group with its hosts and tenants, for a group whose members agree in them.
     pub(super) fn with_names(error: &str) -> String {
         scan::mask(&error_heading(error)).stabilized(error).group
@@ -65,7 +59,7 @@ impl Pattern {
         self
     }
 
-    /// Returns ten hexadecimal digits, which can't be mistaken for a [`released_group_id`].
+    /// Returns ten hexadecimal digits.
     pub(super) fn group_id(&self, scope: &str, reason: &str) -> String {
         format!("{:010x}", hash(scope, reason, &self.group) >> 24)
     }
@@ -95,29 +89,6 @@ fn stable_ends(pattern: &str) -> String {
 
 fn hash(scope: &str, reason: &str, pattern: &str) -> u64 {
     xxh3_64([scope, reason, pattern].join("\0").as_bytes())
-}
-
-/// Returns the group ID of version 0.1.1, which masked each word that has a digit. Scripts and links still use it.
-fn released_group_id(scope: &str, reason: &str, error: &str) -> String {
-    let mask = |part: &str| {
-        let word = part.trim_end_matches(|c: char| !c.is_alphanumeric());
-        let has_digit = word.contains(|c: char| c.is_ascii_digit());
-        if has_digit { part.replacen(word, "#", 1) } else { part.to_owned() }
-    };
-    let ends_word = |c: char| !c.is_alphanumeric() && !"-_".contains(c);
-    let pattern: String = error.split_inclusive(ends_word).map(mask).collect();
-    format!("{:08x}", hash(scope, reason, &pattern) >> 32)
-}
-
-/// Returns whether `id` names the group, the variant or the released group of a dead letter.
-pub(super) fn matches(id: &str, scope: &str, reason: &str, error: &str, carried: &[String]) -> bool {
-    let mut patterns =
-        once_with(|| Pattern::without_names(error, carried)).chain(once_with(|| Pattern::released(error)));
-    match id.len() {
-        8 => id == released_group_id(scope, reason, error),
-        10 => patterns.any(|pattern| id == pattern.group_id(scope, reason)),
-        _ => patterns.any(|pattern| id == pattern.variant_id(scope, reason)),
-    }
 }
 
 /// The dead letters of a [`Group`](super::Group) that also agree in the values that may distinguish causes, such as

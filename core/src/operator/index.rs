@@ -2,7 +2,7 @@
 //!
 //! A dead letter never changes, and its number is never reused. The index is therefore only a cache of one small
 //! summary per number, and does not say which dead letters exist. Every query gets the current numbers from the store,
-//! and reads the dead letters that have no summary yet. Workers of any version can add and remove dead letters in any
+//! and reads the dead letters that have no summary yet. Workers can add and remove dead letters in any
 //! order, and a stale or missing index costs time but changes no result.
 //!
 //! - `segment` is the stored format of the summaries.

@@ -47,8 +47,7 @@ impl Operator {
     /// Pauses the workers of `scope`, including those that start later. Returns `false` if it was already paused.
     ///
     /// Within about a second, they start no more handlers. Running handlers finish, and redrives wait until the scope
-    /// is resumed. [Workers of version 0.1.1](super::Report::obeys_pause) and workers in the mode
-    /// [`Off`](crate::Mode::Off) continue, as do relays, calls of `Idempotent`, and
+    /// is resumed. Workers in the mode [`Off`](crate::Mode::Off) continue, as do relays, calls of `Idempotent`, and
     /// HTTP routes and webhooks in `wait` mode.
     ///
     /// A worker that can't read the store when it starts obeys about a second after the store is available. The

@@ -8,9 +8,6 @@ use super::index::{NumberedRows, Summary, View, hash, id_start_hash, message_has
 use super::{DeadLetterInfo, Filter, Operator, Task};
 use crate::error::StoreError;
 
-/// The length of the group IDs of earlier versions, which are not in the index.
-const RELEASED_GROUP_ID_LEN: usize = 8;
-
 /// A filter, prepared for comparison with the index.
 pub(super) struct Query<'a> {
     pub(super) filter: &'a Filter,
@@ -25,7 +22,7 @@ impl<'a> Query<'a> {
     pub(super) fn new(filter: &'a Filter) -> Self {
         Self {
             filter,
-            group: filter.group.as_deref().filter(|id| id.len() != RELEASED_GROUP_ID_LEN).map(hash),
+            group: filter.group.as_deref().map(hash),
             id_start: filter.letter.as_deref().and_then(id_start_hash),
             messages: filter.ids.iter().map(|id| message_hash(id)).collect(),
             ids: None,
@@ -36,10 +33,9 @@ impl<'a> Query<'a> {
         Self { ids: Some((ids, ids.iter().map(|id| hash(id)).collect())), ..self }
     }
 
-    pub(super) fn may_match(&self, Summary { row, label, group, variant, released }: Summary<'_>) -> bool {
-        self.group.is_none_or(|wanted| {
-            wanted == group || wanted == variant || released.is_some_and(|ids| ids.contains(&wanted))
-        }) && self.id_start.is_none_or(|start| start == row.id_start)
+    pub(super) fn may_match(&self, Summary { row, label, group, variant }: Summary<'_>) -> bool {
+        self.group.is_none_or(|wanted| wanted == group || wanted == variant)
+            && self.id_start.is_none_or(|start| start == row.id_start)
             && (self.messages.is_empty() || self.messages.contains(&row.message))
             && self.ids.as_ref().is_none_or(|(_, hashes)| hashes.contains(&row.id()))
             && self.filter.since.is_none_or(|since| since <= row.at())
@@ -50,13 +46,8 @@ impl<'a> Query<'a> {
 
     /// Returns whether [`may_match`](Self::may_match) has to be confirmed with [`matches`](Self::matches).
     const fn needs_rows(&self) -> bool {
-        let Filter { error, group, ids, letter, headers, .. } = self.filter;
-        error.is_some()
-            || letter.is_some()
-            || self.ids.is_some()
-            || !ids.is_empty()
-            || !headers.is_empty()
-            || (group.is_some() && self.group.is_none())
+        let Filter { error, ids, letter, headers, .. } = self.filter;
+        error.is_some() || letter.is_some() || self.ids.is_some() || !ids.is_empty() || !headers.is_empty()
     }
 
     fn matches(&self, dead_letter: &DeadLetterInfo) -> bool {

@@ -79,19 +79,14 @@ impl Filter {
                     || contains(&super::error_heading(error))
                     || text.contains(['#', '<'])
                         && (contains(&dead_letter.pattern().group)
-                            || contains(&grouping::Pattern::released(error).group))
+                            || contains(&grouping::Pattern::with_names(error)))
             })
         };
         let id = dead_letter.message_id();
-        let error = dead_letter.error.as_deref().unwrap_or_default();
         let is_in_group = |group: &String| {
-            grouping::matches(
-                group,
-                &dead_letter.scope,
-                &dead_letter.reason,
-                error,
-                &dead_letter.carried_names,
-            )
+            let DeadLetterInfo { scope, reason, .. } = dead_letter;
+            let pattern = dead_letter.pattern();
+            *group == pattern.group_id(scope, reason) || *group == pattern.variant_id(scope, reason)
         };
         self.scope.as_ref().is_none_or(|scope| *scope == dead_letter.scope)
             && self.reason.as_ref().is_none_or(|reason| *reason == dead_letter.reason)

@@ -80,7 +80,7 @@ pub struct Report {
     /// Whether its own [`PauseSwitch`](crate::worker::PauseSwitch) is paused, which an operator can't change.
     #[serde(default)]
     pub paused_by_program: bool,
-    /// Whether an operator can pause it. A worker of version 0.1.1 ignores a pause.
+    /// Always `true`. Without it, the command and the web page of 0.1.10 warn that the worker ignores a pause.
     #[serde(default)]
     pub obeys_pause: bool,
     /// Its circuit breaker, while that is open.
@@ -98,7 +98,7 @@ pub struct Report {
     /// The activity that is not in the history yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) increment: Option<Increment>,
-    /// Tells writers that it can read events which share their payload.
+    /// Without it, a worker of 0.1.10 stores each event with a copy of its whole message.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) reads_originals: bool,
     /// The hashes of the topics and queues that have messages in its queue, but that it does not consume.
@@ -237,7 +237,16 @@ impl Operator {
 
     /// Stores a request if one is needed. Returns the age of the oldest valid request, if there is any.
     pub(super) async fn request_reports(&self) -> Result<Option<Duration>, StoreError> {
-        self.store.request_reports().await
+        let watchers = WATCHERS.read(&self.store).await?;
+        let age = watchers.iter().map(|row| row.age).filter(|age| *age < REQUEST_LIFETIME).max();
+        if watchers.iter().all(|row| row.age > REQUEST_LIFETIME / 2) {
+            if let Err(error) = WATCHERS.append(&self.store, &()).await {
+                tracing::debug!(%error, "workers can't be asked for their reports");
+                return Ok(age);
+            }
+            let _ = WATCHERS.remove_expired(&self.store, &watchers, REQUEST_LIFETIME).await;
+        }
+        Ok(Some(age.unwrap_or_default()))
     }
 
     pub(super) async fn is_watched(&self) -> Result<bool, StoreError> {

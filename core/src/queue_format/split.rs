@@ -10,7 +10,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::delivery::Delivery;
 use crate::message::format::{OriginalId, View};
 use crate::outbox::Content;
-use crate::store::originals::{OriginalTable, can_share};
+use crate::store::originals::OriginalTable;
 use crate::store::queue::{Entry, QueueName};
 use crate::store::system_tables::{encoding_error, originals_queue};
 use crate::store::timed::TimedStore;
@@ -23,8 +23,7 @@ const MISSING: &str = "the message that this event came in is no longer in the s
 pub(crate) async fn share(store: &TimedStore, mut entries: Vec<&mut Entry>) -> Result<(), StoreError> {
     entries.retain(|entry| Content::may_have_part(&entry.body));
     let Some(first) = entries.first() else { return Ok(()) };
-    let queue = first.queue.clone();
-    let table = OriginalTable { store, name: originals_queue(&queue) };
+    let table = OriginalTable { store, name: originals_queue(&first.queue) };
     let mut indexes = HashMap::new();
     let mut originals = Vec::new();
     let mut events = Vec::new();
@@ -38,11 +37,9 @@ pub(crate) async fn share(store: &TimedStore, mut entries: Vec<&mut Entry>) -> R
         });
         events.push((entry, content, index));
     }
-    let bytes @ 1.. = events.iter().map(|(entry, ..)| entry.body.len()).sum::<usize>() else { return Ok(()) };
-    let is_allowed = Box::pin(can_share(store, &queue, bytes)).await;
     let mut calls = Vec::new();
     for (id, payload) in &originals {
-        calls.push(Box::pin(retain(&table, *id, payload.as_deref(), is_allowed)));
+        calls.push(Box::pin(retain(&table, *id, payload.as_deref())));
     }
     let is_stored = try_join_all(calls).await?;
     for (entry, content, index) in events {
@@ -57,14 +54,10 @@ async fn retain(
     table: &OriginalTable<'_>,
     id: OriginalId,
     payload: Option<&[u8]>,
-    is_allowed: bool,
 ) -> Result<bool, StoreError> {
     let Some(payload) = payload else { return Ok(table.touch(id).await? == Some(true)) };
-    if !is_allowed {
-        return Ok(false);
-    }
     match table.insert(id, payload).await {
-        // A copy may still be accepted, for example if the store lacks a migration.
+        // A copy may still be accepted, for example if the store has no room for the original.
         Err(error) if matches!(error.kind(), StoreErrorKind::Full | StoreErrorKind::Misuse) => Ok(false),
         result => result,
     }

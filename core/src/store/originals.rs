@@ -10,8 +10,6 @@
 //! Invariant: An original that a writer has touched since it was found unused is not removed.
 //! Tested by `removal_and_writer_never_both_succeed`.
 
-mod readers;
-
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -19,7 +17,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-pub(crate) use self::readers::can_share;
 use super::queue::{
     AcceptRequest, Entry, EntryId, EntryLocation, Handover, HandoverKind, History, Listed, NoteRequest,
     Progress, QueueName, Shard, Verdict,
@@ -49,7 +46,6 @@ pub(crate) struct Cache {
     sizes: tokio::sync::Mutex<HashMap<QueueName, (Duration, u64)>>,
     /// The events of a message are usually read one after another.
     last_read: Mutex<Option<(OriginalId, Bytes)>>,
-    readers: readers::Known,
 }
 
 /// One table of originals.

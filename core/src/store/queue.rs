@@ -288,8 +288,8 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// Returns the statistics of the queue. A queue with a member counts as [held](Counts::is_held).
     ///
     /// Returns `None` if the worker must use shards instead. The default always does. A store with pools does so
-    /// while the queue has a live [holder](Self::hold) whose token is not that of a member, such as a worker of an
-    /// earlier version. The worker becomes a member nevertheless, and calls `hold` with the same token.
+    /// while the queue has a live [holder](Self::hold) whose token is not that of a member, such as a worker whose
+    /// store wrapper has no pools. The worker becomes a member nevertheless, and calls `hold` with the same token.
     ///
     /// # Errors
     /// Returns an error if the store failed.

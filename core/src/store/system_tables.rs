@@ -65,7 +65,7 @@ pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// Set while Einmal itself reads queue statistics, so that `look` includes the internal queues. A separate trait
-    /// method would not work: a store wrapper that a user wrote for an earlier version would forward only `look`, and
+    /// method would not work: a store wrapper that forwards only the required methods would not pass it on, and
     /// redrives through that wrapper would stop working.
     static SHOWS_INTERNAL: ();
 }
@@ -253,20 +253,6 @@ impl Rows<'_> {
 }
 
 impl TimedStore {
-    /// Asks the workers for reports if needed. Returns the age of the oldest valid request, if there is any.
-    pub(crate) async fn request_reports(&self) -> Result<Option<Duration>, StoreError> {
-        let watchers = WATCHERS.read(self).await?;
-        let age = watchers.iter().map(|row| row.age).filter(|age| *age < REQUEST_LIFETIME).max();
-        if watchers.iter().all(|row| row.age > REQUEST_LIFETIME / 2) {
-            if let Err(error) = WATCHERS.append(self, &()).await {
-                tracing::debug!(%error, "workers can't be asked for their reports");
-                return Ok(age);
-            }
-            let _ = WATCHERS.remove_expired(self, &watchers, REQUEST_LIFETIME).await;
-        }
-        Ok(Some(age.unwrap_or_default()))
-    }
-
     /// Returns the statistics of all queues, including the internal ones.
     pub(crate) async fn all_counts(&self) -> Result<Vec<Counts>, StoreError> {
         let Some(queue) = self.queue() else { return Ok(Vec::new()) };

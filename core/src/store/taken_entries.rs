@@ -15,16 +15,6 @@ const PACE_WINDOW: Duration = Duration::from_millis(125);
 /// Every take lists the declined entries, so their number is limited. Further ones are delayed for all workers.
 const MAX_DECLINED: usize = 1024;
 
-/// How a worker gets its entries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Access {
-    #[default]
-    Shards,
-    Pool,
-    /// From the pool, although a worker that knows no pools reads the queue too.
-    PoolBesideOldWorker,
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct TakenEntries {
     state: Mutex<State>,
@@ -36,7 +26,7 @@ pub(crate) struct TakenEntries {
 
 #[derive(Debug, Default)]
 struct State {
-    access: Access,
+    is_pooled: bool,
     /// The entries in flight, by number.
     entries: BTreeMap<u64, Tracked>,
     last_serial: u64,
@@ -81,16 +71,12 @@ impl TakenEntries {
 
     /// Returns whether the worker takes its entries from a pool rather than from shards.
     pub(crate) fn is_pooled(&self) -> bool {
-        self.access() != Access::Shards
-    }
-
-    pub(crate) fn access(&self) -> Access {
-        self.lock().access
+        self.lock().is_pooled
     }
 
     /// Returns the previous value.
-    pub(crate) fn set_access(&self, access: Access) -> Access {
-        std::mem::replace(&mut self.lock().access, access)
+    pub(crate) fn set_pooled(&self, is_pooled: bool) -> bool {
+        std::mem::replace(&mut self.lock().is_pooled, is_pooled)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -207,7 +193,7 @@ impl Ticket {
     /// Leaves the entry to the other workers of the pool until `until`, if that is possible.
     pub(crate) fn decline(&self, until: Duration) {
         let mut state = self.taken.lock();
-        if state.access != Access::Shards && state.declined.len() < MAX_DECLINED {
+        if state.is_pooled && state.declined.len() < MAX_DECLINED {
             state.declined.insert(self.number, until);
         }
     }
@@ -220,7 +206,7 @@ impl Ticket {
     pub(crate) fn end(&self, is_finished: bool) {
         let mut state = self.taken.lock();
         if state.tracked(self).is_some() && (state.remove(self.number) || !is_finished) {
-            if !is_finished && state.access != Access::Shards {
+            if !is_finished && state.is_pooled {
                 state.must_hand_back = true;
                 self.taken.poll_now.notify_one();
             }

@@ -12,9 +12,7 @@ use crate::text::{long_text, number, short_text};
 
 /// Names the parts of `scope` that ignore a pause, if it has any.
 pub(crate) fn still_running(status: &WorkerStatus, scope: &Scope) -> Option<Markup> {
-    let has_old_worker = status.reports.iter().any(|report| report.scope == *scope && !report.obeys_pause);
-    let kinds = ignoring_pause(status, scope).map(|endpoint| endpoint.kind.as_str());
-    let kinds: BTreeSet<_> = kinds.chain(has_old_worker.then_some("outdated workers")).collect();
+    let kinds: BTreeSet<_> = ignoring_pause(status, scope).map(|endpoint| endpoint.kind.as_str()).collect();
     let kinds = Vec::from_iter(kinds).join(" and its ");
     let text = format!("Handlers keep running in its {kinds}, which can't be paused.");
     (!kinds.is_empty()).then(|| short_text(text))

@@ -78,7 +78,6 @@ pub(super) fn render(
 /// Returns the tone and the name of a worker's state.
 fn state(report: &Report, is_scope_paused: bool) -> (&'static str, &'static str) {
     match (is_scope_paused, report.paused) {
-        (true, _) if !report.obeys_pause => ("bad", "running: too old to pause"),
         (true, true) => ("warn", "paused"),
         (true, false) => ("busy", "pausing"),
         (false, true) => ("busy", "resuming"),

@@ -53,9 +53,6 @@ struct Args {
     /// Run the server for this subject. The benchmark passes this to its child processes.
     #[arg(long, hide = true)]
     serve: Option<Subject>,
-    /// Ignored. `quick` passes `--million 0`, because the benchmark of version 0.1.1 needs it.
-    #[arg(long = "million", hide = true)]
-    _million: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]

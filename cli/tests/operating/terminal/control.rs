@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{Actor, Operator};
-use einmal::store::queue::{Entry, EntryId, History, QueueName};
 use einmal::worker::{CircuitBreaker, IssueKind};
 use einmal::{Context, DedupStore, Failure, Scope};
 use serde_json::json;
@@ -156,32 +155,4 @@ fn archive_and_delete_warn_about_a_pending_redrive() {
     assert_contains(&worker.expect_exit(2, "delete"), &["by ada", "will not run these"]);
     worker.expect_exit(0, "redrive stop --yes");
     assert!(!worker.expect_exit(2, "archive").contains("by ada"));
-}
-
-#[test]
-fn worker_that_ignores_pauses_is_pointed_out() {
-    let worker = TestWorker::with_dead_letters(&["a-1"]);
-    let mut report = json!(null);
-    until("a report", || {
-        report = worker.json(0, "stats")["workers"][0].clone();
-        report.is_object()
-    });
-    // A report of version 0.1.1 lacks this field.
-    report.as_object_mut().unwrap().remove("obeys_pause").unwrap();
-    report["worker"] = json!(0);
-    let store = worker.sled.clone().unwrap();
-    worker.runtime.spawn(async move {
-        for number in 0u128.. {
-            let (queue, id) =
-                (QueueName::new("einmal:reports").unwrap(), EntryId::from_bytes(number.to_be_bytes()));
-            let row = Entry { queue, id, order: 0, delay: Duration::ZERO, body: report.to_string().into() };
-            store.queue().unwrap().bury(row, "row".to_owned(), History::default()).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    });
-    until("both reports", || worker.json(0, "stats")["workers"][1].is_object());
-    for line in ["pause orders --yes", "redrive --dry-run"] {
-        assert_contains(&worker.expect_exit(0, line), &["keeps running messages and redrives"]);
-    }
-    assert_contains(&worker.expect_exit(0, "stats"), &["running: too old to pause"]);
 }

@@ -133,13 +133,11 @@ fn terminal_gets_prompts_colours_and_tables_that_fit() {
 }
 
 #[test]
-fn dead_letter_flag_and_its_released_alias_select_the_same_dead_letter() {
+fn dead_letter_flag_selects_one_dead_letter() {
     let worker = TestWorker::with_dead_letters(&["a-1", "a-2"]);
     let id = worker.json(0, "dead-letters --list")[1]["id"].take();
-    for flag in ["--dead-letter", "--letter"] {
-        let selected = worker.json(0, &format!("dead-letters --list {flag} {}", id.as_str().unwrap()));
-        assert_eq!((selected.as_array().unwrap().len(), &selected[0]["id"]), (1, &id), "{flag}");
-    }
+    let selected = worker.json(0, &format!("dead-letters --list --dead-letter {}", id.as_str().unwrap()));
+    assert_eq!((selected.as_array().unwrap().len(), &selected[0]["id"]), (1, &id));
 }
 
 #[test]

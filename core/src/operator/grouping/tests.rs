@@ -197,21 +197,12 @@ fn causes_are_not_mistaken_for_names() {
 }
 
 #[test]
-fn patterns_start_with_the_error_and_released_ids_select_what_they_did() {
+fn patterns_start_with_the_error() {
     assert_eq!(Pattern::new("a dependency is unavailable: refused").group, "refused");
     assert_eq!(Pattern::new("the handler panicked: no amount").group, "no amount (the handler panicked)");
     let error = "the handler failed with a permanent error: acme.com is down";
     assert_eq!(Pattern::new(error).group, "<host> is down");
     assert_eq!(error_heading(&format!("rejected: {error}")), "rejected: acme.com is down");
-    let numbered = Pattern::released("expired for customer 17").group_id("s", "r");
-    assert!(!matches(&numbered, "s", "r", "expired for customer acme", &[]));
-    let released = Pattern { group: error.into(), variant: error.into() };
-    for id in [released.group_id("s", "r"), released.variant_id("s", "r")] {
-        assert!(
-            matches(&id, "s", "r", error, &[])
-                && !matches(&id, "s", "r", &error.replace("acme", "globex"), &[])
-        );
-    }
 }
 
 #[test]
@@ -222,12 +213,6 @@ fn truncated_errors_are_grouped_wherever_they_were_cut() {
     };
     assert_eq!(group(1, 503), group(1_234_567, 503));
     assert_ne!(group(1, 503), group(1, 402));
-}
-
-#[test]
-fn released_group_id_masks_every_word_with_a_digit() {
-    let expected = format!("{:08x}", xxh3_64(b"s\0r\0order #: HTTP #") >> 32);
-    assert_eq!(released_group_id("s", "r", "order a-1: HTTP 503"), expected);
 }
 
 #[test]

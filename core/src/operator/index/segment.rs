@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::clock::Timestamp;
-use crate::operator::grouping::{self, Pattern};
+use crate::operator::grouping;
 use crate::operator::{DeadLetterInfo, DeadLetterKind};
 
 /// The number of rows in a stored segment.
@@ -59,8 +59,8 @@ struct Class {
     label: u16,
     group: u64,
     variant: u64,
-    /// The same hashes for [`Pattern::released`], if they differ.
-    released: Option<[u64; 2]>,
+    /// Unused. Stored segments can have two more hashes here.
+    reserved: Option<[u64; 2]>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -92,14 +92,13 @@ pub(in crate::operator) struct Summary<'a> {
     pub(in crate::operator) label: &'a Label,
     pub(in crate::operator) group: u64,
     pub(in crate::operator) variant: u64,
-    pub(in crate::operator) released: Option<[u64; 2]>,
 }
 
 impl Segment {
     pub(super) fn get(&self, row: usize) -> Option<Summary<'_>> {
         let row = self.rows.get(row)?;
-        let &Class { label, group, variant, released } = self.classes.get(usize::from(row.class))?;
-        Some(Summary { row, label: self.labels.get(usize::from(label))?, group, variant, released })
+        let &Class { label, group, variant, .. } = self.classes.get(usize::from(row.class))?;
+        Some(Summary { row, label: self.labels.get(usize::from(label))?, group, variant })
     }
 
     pub(super) fn encode(&self) -> Option<Bytes> {
@@ -151,22 +150,22 @@ impl SegmentBuilder {
             message: message_hash(dead_letter.message_id()),
         };
         let pattern = dead_letter.pattern();
-        let DeadLetterInfo { queue, scope, reason, kind, error, .. } = dead_letter;
-        let error = error.as_deref().unwrap_or_default();
-        let hashes = |pattern: Pattern| {
-            [hash(&pattern.group_id(&scope, &reason)), hash(&pattern.variant_id(&scope, &reason))]
-        };
-        let [group, variant] = hashes(pattern);
-        let released = Some(hashes(Pattern::released(error))).filter(|ids| *ids != [group, variant]);
+        let DeadLetterInfo { queue, scope, reason, kind, .. } = dead_letter;
+        let group = hash(&pattern.group_id(&scope, &reason));
+        let variant = hash(&pattern.variant_id(&scope, &reason));
         let label = Label { queue, scope, reason, kind, has_unique_id };
-        self.push(Summary { row: &row, label: &label, group, variant, released });
+        self.push(Summary { row: &row, label: &label, group, variant });
     }
 
-    pub(super) fn push(&mut self, Summary { row, label, group, variant, released }: Summary<'_>) {
+    pub(super) fn push(&mut self, Summary { row, label, group, variant }: Summary<'_>) {
         let Segment { labels, classes, rows } = &mut self.segment;
         let known = labels.iter().zip(0..).find_map(|(known, index)| (known == label).then_some(index));
-        let class =
-            Class { label: known.unwrap_or_else(|| append(labels, label.clone())), group, variant, released };
+        let class = Class {
+            label: known.unwrap_or_else(|| append(labels, label.clone())),
+            group,
+            variant,
+            reserved: None,
+        };
         let class = *self.classes.entry(class).or_insert_with(|| append(classes, class));
         rows.push(Row { class, ..*row });
     }

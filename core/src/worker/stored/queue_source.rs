@@ -2,8 +2,8 @@
 //! letters back to any other worker.
 //!
 //! Workers form a pool, in which each takes the next due entries: a job worker as its `demand` allows, and a consumer
-//! within its `share`. Stores without the calls for that, and job queues that a worker of an earlier version holds, use
-//! shards instead, of which each worker leases some.
+//! within its `share`. On a store without the calls for that, each worker leases some shards instead. So do job workers
+//! without durable retries, while such a worker holds their queue.
 //!
 //! Both only distribute the work; it is the claim that makes an entry run once. So a worker can leave the pool or
 //! release a shard immediately, even while some of its entries are still running here.
@@ -40,7 +40,7 @@ use crate::outbox::FillLevel;
 use crate::policy::Backoff;
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{QueueName, Shard};
-use crate::store::taken_entries::{Access, TakenEntries};
+use crate::store::taken_entries::TakenEntries;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 use crate::worker::input::erased::ErasedIncoming;
 use crate::worker::{Shared, Worker};
@@ -162,7 +162,7 @@ impl<'a> QueueSource<'a> {
     /// Feeds `worker` until it stops. Returns an error if the store has failed permanently.
     pub(crate) async fn run(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
         // Nothing is taken until the membership or the leases are renewed.
-        self.in_flight.taken.set_access(Access::Shards);
+        self.in_flight.taken.set_pooled(false);
         lock(&self.shards).clear();
         let _clear = scopeguard::guard((), |()| {
             [QueueIssueKind::Hold, QueueIssueKind::Take, QueueIssueKind::Finish]

@@ -1,7 +1,6 @@
 //! Tests of how the events of one message are stored: their size, their original and their erasure.
 
 mod erasure;
-mod older_workers;
 mod small_stores;
 
 use std::sync::{Arc, Mutex};
@@ -17,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::common::controlled::{MINUTE, Rig};
 use crate::common::outbox::run_until;
+use crate::common::recording_store::RecordingStore;
 use crate::common::*;
 
 type Fault = Option<fn() -> Failure>;
@@ -182,10 +182,19 @@ async fn original_outlives_its_last_dead_letter_even_in_the_archive() {
 }
 
 #[tokio::test]
-async fn events_that_an_older_worker_could_not_read_are_requeued() {
+async fn events_share_their_original_on_a_shared_store_from_the_first_message() {
+    let shop = Shop::new(POSTPONE);
+    let running = shop.start_on(RecordingStore::shared(shop.store.clone()).with_queue(), by_id());
+    let _running = shop.deliver(running, orders(30)).await;
+    let versions: Vec<_> = shop.rows("", ListKind::Waiting).await.iter().map(|row| row.body[0]).collect();
+    assert_eq!(versions, [2; 30], "an entry with a copy of the payload begins with 1");
+}
+
+#[tokio::test]
+async fn readable_events_that_were_dead_lettered_as_unreadable_are_requeued() {
     let shop = Shop::new(POSTPONE);
     shop.receive(orders(30)).await.kill().await;
-    // Versions up to 0.1.3 do this with every entry that does not begin with 1.
+    // Existing stores can have such dead letters of entries that do not begin with 1.
     assert!(shop.rows("", ListKind::Waiting).await.iter().all(|row| row.body[0] == 2));
     let unreadable = Verdict::Bury { reason: "unreadable".into(), history: Default::default() };
     shop.finish_all(queue(""), unreadable).await;

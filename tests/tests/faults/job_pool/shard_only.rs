@@ -1,4 +1,4 @@
-//! A store wrapper with only the queue methods of version 0.1.1, so that its worker uses shards as that version does.
+//! A store wrapper with only the required queue methods, so that its worker uses shards.
 
 use std::time::Duration;
 

@@ -28,8 +28,8 @@ use crate::message::id::DedupKey;
 use crate::store::embedded::offline::{Exported, write_error};
 use crate::store::embedded::open::SOCKET;
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Amendment, BlockedKeysPage, Counts, EndDelayRequest, Entry,
-    EntryId, EntryLocation, FirstEntry, Handover, HandoverResponse, History, InOrderQueue, ListKind, Listed,
+    AcceptAnswer, AcceptRequest, AmendRequest, BlockedKeysPage, Counts, EndDelayRequest, Entry, EntryId,
+    EntryLocation, FirstEntry, Handover, HandoverResponse, History, InOrderQueue, ListKind, Listed,
     NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
     Verdict, Wake,
 };
@@ -56,10 +56,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct SocketStore {
     pool: Arc<ConnectionPool>,
     capabilities: Capabilities,
-    /// Whether the worker had the calls of [`InOrderQueue`] when this client connected.
-    has_in_order: bool,
-    /// Likewise for [`StepStore`].
-    has_steps: bool,
 }
 
 // Tokio's types lose these traits under its feature `parking_lot`, which actix-web enables.
@@ -93,10 +89,7 @@ impl SocketStore {
     ///   different protocol version.
     /// - [`Unavailable`](StoreErrorKind::Unavailable) if the worker does not respond.
     pub async fn connect(directory: &Path) -> Result<Option<Self>> {
-        let Some(store) = Self::connect_with_timeout(directory, CALL_TIMEOUT).await? else { return Ok(None) };
-        let has_in_order = store.request_if_supported::<()>(Request::HasInOrder).await?.is_some();
-        let has_steps = store.request_if_supported::<()>(Request::HasSteps).await?.is_some();
-        Ok(Some(Self { has_in_order, has_steps, ..store }))
+        Self::connect_with_timeout(directory, CALL_TIMEOUT).await
     }
 
     /// Asks the worker that has the store in `directory` open for a
@@ -110,16 +103,15 @@ impl SocketStore {
         let Some((stream, _)) = pool.open_connection()? else { return Ok(None) };
         let connection = || DeadlineStream::new(&stream, pool.timeout);
         connection().send(&Request::Backup).map_err(|error| pool.connection_error(error))?;
-        let mut on_disconnect =
-            "its worker did not start a backup; if it runs Einmal 0.1.2 or earlier, stop it first";
         loop {
             let part: Response<BackupPart> = match connection().receive(MAX_FRAME) {
                 Err(error) if is_disconnect(&error) => {
-                    return Err(pool.error(StoreErrorKind::Unavailable, on_disconnect).without_advice());
+                    let detail =
+                        "its worker stopped during the backup, or the destination blocked; try again";
+                    return Err(pool.error(StoreErrorKind::Unavailable, detail).without_advice());
                 }
                 part => part.map_err(|error| pool.connection_error(error))?,
             };
-            on_disconnect = "its worker stopped during the backup, or the destination blocked; try again";
             match part? {
                 BackupPart::Data(bytes) => to.write_all(&bytes).map_err(write_error)?,
                 BackupPart::End { records, user_entries, missing } => {
@@ -137,27 +129,11 @@ impl SocketStore {
             pool.put_idle(stream);
             Ok(Some(capabilities))
         };
-        Ok(pool.run_blocking(handshake).await?.map(|capabilities| Self {
-            pool,
-            capabilities,
-            has_in_order: false,
-            has_steps: false,
-        }))
+        Ok(pool.run_blocking(handshake).await?.map(|capabilities| Self { pool, capabilities }))
     }
 
     async fn request<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
         self.pool.run_blocking(move |pool| pool.exchange(&frame(&request)?)).await
-    }
-
-    /// Sends a request that has a fallback. A worker of an earlier version closes the connection instead of responding.
-    async fn request_if_supported<T: DeserializeOwned + Send + 'static>(
-        &self,
-        request: Request,
-    ) -> Result<Option<T>> {
-        match self.request(request).await {
-            Err(error) if error.is_retryable() => Ok(None),
-            response => response,
-        }
     }
 
     /// Sends a batch request with this number of `items`. If the whole request fails, each item gets the error.
@@ -315,7 +291,7 @@ impl DedupStore for SocketStore {
     }
 
     fn steps(&self) -> Option<&dyn StepStore> {
-        if self.has_steps { Some(self) } else { None }
+        Some(self)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer>> {
@@ -347,14 +323,7 @@ impl DedupStore for SocketStore {
     }
 
     async fn expire_completed(&self, request: ExpireRequest) -> Result<ExpiredPage> {
-        match self.request(Request::ExpireCompleted(request)).await {
-            // A worker of an earlier version closes the connection.
-            Err(error) if error.is_retryable() => {
-                let detail = "its worker did not expire the IDs; if it runs 0.1.2 or earlier, stop it first";
-                Err(self.pool.error(error.kind(), detail).with_source(error))
-            }
-            response => response,
-        }
+        self.request(Request::ExpireCompleted(request)).await
     }
 
     async fn force(&self, key: &DedupKey, retention: Duration) -> Result<ForceAnswer> {
@@ -371,7 +340,7 @@ impl DedupStore for SocketStore {
 
     async fn stats(&self) -> Result<Stats> {
         let stats: Stats = self.request(Request::Stats).await?;
-        Ok(Stats { keys_left: self.request_if_supported(Request::KeysLeft).await?, ..stats })
+        Ok(Stats { keys_left: self.request(Request::KeysLeft).await?, ..stats })
     }
 }
 
@@ -428,7 +397,7 @@ impl QueueStore for SocketStore {
     }
 
     async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
-        self.request_if_supported(Request::DeadLetterNumbers(queue.clone(), from)).await
+        self.request(Request::DeadLetterNumbers(queue.clone(), from)).await
     }
 
     async fn read_dead_letters(
@@ -436,7 +405,7 @@ impl QueueStore for SocketStore {
         queue: &QueueName,
         numbers: Vec<u64>,
     ) -> Result<Option<Vec<Option<Listed>>>> {
-        self.request_if_supported(Request::ReadDeadLetters(queue.clone(), numbers)).await
+        self.request(Request::ReadDeadLetters(queue.clone(), numbers)).await
     }
 
     async fn list_waiting(
@@ -445,13 +414,7 @@ impl QueueStore for SocketStore {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<(Page, Vec<Duration>)> {
-        match self.request(Request::ListWaiting(queue.clone(), after.clone(), limit)).await {
-            // A worker of an earlier version closes the connection.
-            Err(error) if error.is_retryable() => {
-                Ok((self.list(queue, ListKind::Waiting, after, limit).await?, Vec::new()))
-            }
-            response => response,
-        }
+        self.request(Request::ListWaiting(queue.clone(), after, limit)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
@@ -467,24 +430,19 @@ impl QueueStore for SocketStore {
     }
 
     fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        if self.has_in_order { Some(self) } else { None }
+        Some(self)
     }
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
-        self.request_if_supported(Request::EndDelay(request)).await
+        self.request(Request::EndDelay(request)).await
     }
 
     async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
-        self.request_if_supported(Request::EraseOutcome(key.clone(), generation)).await
+        self.request(Request::EraseOutcome(key.clone(), generation)).await
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
-        let is_cancel = matches!(request.amendment, Amendment::Cancel { .. });
-        match self.request(Request::Amend(request)).await {
-            // A worker of an earlier version closes the connection. The caller then sets the cancellation flag.
-            Err(error) if is_cancel && error.is_retryable() => Ok(None),
-            response => response,
-        }
+        self.request(Request::Amend(request)).await
     }
 }
 

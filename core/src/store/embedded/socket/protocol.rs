@@ -68,6 +68,7 @@ pub(super) enum Request {
     ListWaiting(QueueName, Option<Bytes>, usize),
     FinishPooled(QueueName, Vec<(EntryLocation, Verdict)>),
     EndDelay(EndDelayRequest),
+    /// Only the command of 0.1.10 sends this and `HasSteps`.
     HasInOrder,
     HandOver(Vec<Handover>),
     BlockedKeys(QueueName, Option<u64>, usize),

@@ -18,7 +18,6 @@ use crate::message::identify::Identity;
 use crate::queue_format::DecodedEntry;
 use crate::store::queue::Taken;
 use crate::store::queued_entry::{EntryKind, EntryRun, QueuedEntry};
-use crate::store::taken_entries::Access;
 use crate::worker::Assignment;
 use crate::worker::input::erased::ErasedIncoming;
 
@@ -115,15 +114,11 @@ impl QueueSource<'_> {
 
     /// Reports whether the jobs of this queue keep their order.
     fn report_order(&self) {
-        let cause = match self.in_flight.store.in_order() {
-            None => Some(
-                "the store has no ordered queue: run its migrations, or implement `QueueStore::in_order`",
-            ),
-            Some(_) => (self.in_flight.taken.access() != Access::Pool)
-                .then_some("a worker of version 0.1.1 or earlier reads the queue: upgrade it"),
-        };
-        let reason = cause
-            .map(|cause| format!("jobs with an ordering key run in no particular order, because {cause}"));
+        let reason = self.in_flight.store.in_order().is_none().then(|| {
+            "jobs with an ordering key run in no particular order, because the store has no ordered queue: \
+             implement `QueueStore::in_order`"
+                .to_owned()
+        });
         self.shared.health.issue(IssueKind::JobOrder).set_degraded(reason);
     }
 }

@@ -5,9 +5,8 @@ use std::time::Duration;
 use super::{InFlightEntries, QueueSource, RETRY_AFTER, Role, lock};
 use crate::clock::{jittered, timeout};
 use crate::error::StoreError;
-use crate::health::{IssueKind, QueueIssueKind};
+use crate::health::QueueIssueKind;
 use crate::store::queue::Counts;
-use crate::store::taken_entries::Access;
 
 /// How often leases are renewed. The same call discovers delayed entries that have become due.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,16 +43,9 @@ impl QueueSource<'_> {
     async fn renew(&self, lease: Duration, held: &mut Option<usize>) -> Result<(), StoreError> {
         let InFlightEntries { store, queue, taken, schedule, .. } = &*self.in_flight;
         let pool = if self.may_join_pool() { self.holder.join_pool(queue, lease).await? } else { None };
-        let access = match pool {
-            Some(_) => Access::Pool,
-            None if self.is_durable() => Access::PoolBesideOldWorker,
-            None => Access::Shards,
-        };
-        let has_changed = taken.set_access(access) != access;
+        let is_pooled = pool.is_some() || self.is_durable();
+        let has_changed = taken.set_pooled(is_pooled) != is_pooled;
         if let Some(counts) = pool {
-            if has_changed {
-                self.shared.health.issue(IssueKind::JobOrder).clear();
-            }
             self.report_counts(&counts, (counts.waiting > 0 && !schedule.is_quiet()) || has_changed);
             if held.is_some() {
                 lock(&self.shards).clear();
@@ -62,7 +54,8 @@ impl QueueSource<'_> {
             }
             return Ok(());
         }
-        if access == Access::PoolBesideOldWorker {
+        if is_pooled {
+            // Another worker holds shards, which would not keep the order of this worker's entries.
             taken.poll_now.notify_one();
             return Ok(());
         }
@@ -103,7 +96,7 @@ impl QueueSource<'_> {
         loop {
             let now = store.clock.monotonic();
             // An idle member has no reservation to lose. It stays a member so that its queue counts as held.
-            let is_idle = taken.access() == Access::Pool && taken.is_empty() && schedule.is_quiet();
+            let is_idle = taken.is_pooled() && taken.is_empty() && schedule.is_quiet();
             if !is_idle || now >= renew_at {
                 let renewed =
                     self.issue(QueueIssueKind::Hold).track_store_call(self.renew(lease, &mut held).await)?;

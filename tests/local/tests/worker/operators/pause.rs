@@ -3,7 +3,7 @@
 use einmal::Scope;
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{RedriveState, Report};
-use einmal::store::queue::{Entry, EntryId, History, QueueName};
+use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::{CircuitBreaker, PauseSwitch, RateLimit};
 use einmal_testkit::{Fault, Method};
 use tokio_util::sync::CancellationToken;
@@ -130,7 +130,7 @@ async fn redrive_during_a_pause_can_be_stopped_without_effect_or_runs_after_the_
 }
 
 #[tokio::test]
-async fn reports_show_the_open_breaker_the_lag_and_workers_that_ignore_a_pause() {
+async fn reports_show_the_open_breaker_and_the_lag() {
     let (rig, store, operator) = setup();
     let builder = rig.builder(Lanes::None).circuit_breaker(CircuitBreaker::default());
     let mut running = run(builder.build(store.clone(), rig.handler(plain_error)).unwrap());
@@ -138,22 +138,23 @@ async fn reports_show_the_open_breaker_the_lag_and_workers_that_ignore_a_pause()
     let (began, _handles) = (operator.now(), push_many(&mut running, "m", 30, 1));
     running.worker.health().set_lag(Some(7), false);
     rig.wait(MINUTE).await;
-    // The report of a worker of version 0.1.1.
-    let body = r#"{"worker":1,"process":"p","host":"h","pid":1,"scope":"zzz","mode":"enforce","troubles":[],"degraded":false,
-        "per_second":0.0,"in_flight":0,"waiting":0,"oldest_seconds":null,"done":0,"duplicates":0,"dead_lettered":0}"#;
-    let (queue, id) = (QueueName::new("einmal:reports").unwrap(), EntryId::from_bytes([0; 16]));
-    let row = Entry { queue, id, order: 0, delay: std::time::Duration::ZERO, body: body.into() };
-    store.queue().unwrap().bury(row, "row".into(), History::default()).await.unwrap();
-
-    let [mut new, old]: [Report; 2] =
-        drive(&rig.clock, operator.workers()).await.unwrap().try_into().unwrap();
-    assert!(new.obeys_pause && !old.obeys_pause);
-    let breaker = new.breaker.clone().unwrap();
+    let [mut report]: [Report; 1] = drive(&rig.clock, operator.workers()).await.unwrap().try_into().unwrap();
+    // Version 0.1.10 reads these fields during a rolling upgrade.
+    let reports = QueueName::new("einmal:reports").unwrap();
+    let rows = store.queue().unwrap().list(&reports, ListKind::Dead, None, 1).await.unwrap();
+    let stored: serde_json::Value = serde_json::from_slice(&rows.entries[0].body).unwrap();
+    assert!(stored["obeys_pause"] == true && stored["reads_originals"] == true, "{stored}");
+    let breaker = report.breaker.clone().unwrap();
     assert!(
         breaker.error.contains("connection refused") && breaker.since.since(began) < 10 * SECOND,
         "{breaker:?}"
     );
-    assert_eq!((Report::total_lag([&new, &new, &old]), Report::total_lag([&old])), (Some(14), None));
-    new.lag_is_shared = true;
-    assert_eq!(Report::total_lag([&new, &new]), Some(7));
+    let mut unknown = report.clone();
+    unknown.lag = None;
+    assert_eq!(
+        (Report::total_lag([&report, &report, &unknown]), Report::total_lag([&unknown])),
+        (Some(14), None)
+    );
+    report.lag_is_shared = true;
+    assert_eq!(Report::total_lag([&report, &report]), Some(7));
 }

@@ -73,15 +73,14 @@ async fn rescheduled_job_waits_although_it_was_taken_with_its_predecessor() {
 }
 
 #[tokio::test]
-async fn worker_reports_that_an_older_worker_breaks_the_order() {
+async fn worker_keeps_the_order_while_another_holds_the_shards() {
     let world = World::new();
-    let queues = vec![(QueueName::new("jobs:q").unwrap(), 10 * SECOND)];
+    let queues = vec![(QueueName::new("jobs:q").unwrap(), HOUR)];
     world.store.queue().unwrap().hold(Token::random(), queues).await.unwrap();
-    let running = world.job_worker(DurableRetries::default());
-    let is_reported = || running.worker.health().has_issue("job order");
-    world.enqueue("a1").await;
-    world.done_after(3).await;
-    assert!(is_reported(), "{:?}", running.worker.health());
-    world.done_after(15).await;
-    assert!(!is_reported());
+    let _worker = world.job_worker(DurableRetries::default());
+    world.fail("a1", || Failure::retry_after(20 * SECOND));
+    world.enqueue("a1 a2 b1").await;
+    assert_eq!(world.done_after(5).await, "b1");
+    world.fix();
+    assert_eq!(world.done_after(20).await, "a1 a2 b1");
 }
