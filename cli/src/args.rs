@@ -150,10 +150,8 @@ pub(crate) enum EngineArg {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum FormatArg {
-    /// Takes less space. Einmal 0.1.2 and earlier can't open it.
+    /// The format of new stores, which takes less space than the original one.
     Compact,
-    /// Every version can open it.
-    Original,
 }
 
 /// The commands that need exclusive access to an embedded store.
@@ -183,7 +181,7 @@ pub(crate) enum OfflineCommand {
         #[arg(long)]
         accept_incomplete: bool,
     },
-    /// Convert an embedded store to another format. Its directory needs room for a second copy.
+    /// Convert an embedded store to the compact format. Its directory needs room for a second copy.
     Convert {
         /// The store's directory.
         directory: PathBuf,

@@ -12,7 +12,7 @@ use anyhow::{Result, bail};
 use einmal::store::embedded::Engine;
 use einmal::store::sled::Sled;
 
-use crate::args::{EngineArg, GlobalArgs, OfflineCommand};
+use crate::args::{EngineArg, FormatArg, GlobalArgs, OfflineCommand};
 use crate::store::{has_store, may_contain_password};
 
 pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitCode> {
@@ -68,7 +68,7 @@ fn run_with_engine<E: Engine>(directory: &Path, command: &OfflineCommand) -> Res
         OfflineCommand::Import { from, accept_incomplete, .. } => {
             maintenance::import::<E>(directory, from, *accept_incomplete)
         }
-        OfflineCommand::Convert { to, .. } => maintenance::convert::<E>(directory, *to),
+        OfflineCommand::Convert { to: FormatArg::Compact, .. } => maintenance::convert::<E>(directory),
         OfflineCommand::Reset { .. } => maintenance::reset::<E>(directory),
         OfflineCommand::Stats { .. } => keys::stats::<E>(directory),
         OfflineCommand::Show { key, .. } => keys::show::<E>(directory, key),

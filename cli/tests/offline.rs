@@ -7,10 +7,12 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::__private::with_test_format;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Rules, Token, Transition};
 use einmal::jobs::{Job, Jobs};
 use einmal::{
-    Clock, DedupKey, DedupStoreExt, FailReason, MessageId, Scope, SledConfig, SledStore, SystemClock,
+    Clock, DedupKey, DedupStoreExt, FailReason, MessageId, Scope, SledConfig, SledStore, StoreFormat,
+    SystemClock,
 };
 
 fn key(id: &str) -> DedupKey {
@@ -67,19 +69,21 @@ fn expect_exit(code: i32, arguments: &[&str]) -> String {
 }
 
 #[tokio::test]
-async fn convert_changes_the_format_in_both_directions() {
+async fn convert_changes_the_format_only_to_compact() {
     let folder = tempfile::tempdir().unwrap();
     let store = folder.path().to_str().unwrap();
     assert!(expect_exit(2, &["convert", store, "--to", "compact"]).contains("there is no store"));
+    let config = with_test_format(SledConfig::builder(store), StoreFormat::Original).build().unwrap();
+    SledStore::open(config).await.unwrap().close().await.unwrap();
     create_filled_store(folder.path()).await;
+    assert!(expect_exit(0, &["verify", store]).contains("format          original"));
+    assert!(expect_exit(0, &["convert", store, "--to", "compact"]).contains("converted 2 records"));
     assert!(
         expect_exit(0, &["convert", store, "--to", "Compact"]).contains("already has the compact format")
     );
-    for format in ["original", "compact"] {
-        assert!(expect_exit(0, &["convert", store, "--to", format]).contains("converted 2 records"));
-        assert!(expect_exit(0, &["verify", store]).contains(&format!("format          {format}")));
-        assert!(expect_exit(0, &["show", store, "orders", "c"]).contains("was interrupted"));
-    }
+    assert!(expect_exit(2, &["convert", store, "--to", "original"]).contains("possible values: compact"));
+    assert!(expect_exit(0, &["verify", store]).contains("format          compact"));
+    assert!(expect_exit(0, &["show", store, "orders", "c"]).contains("was interrupted"));
 }
 
 #[tokio::test]

@@ -190,6 +190,8 @@ pub mod __private {
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::settings::{clock_of, ignore_ordering_key, warn_if_offsets_are_needed};
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub use crate::store::embedded::config::with_test_format;
     pub use crate::store::local::closing::StoreUsers;
     pub use crate::store::local::endpoints::{Endpoint, EndpointReport};
     pub use crate::store::local::restores::report_database_identity;

@@ -6,11 +6,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
+use einmal::Incomplete;
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine, Exported};
-use einmal::{Incomplete, StoreFormat};
 
 use super::atomic_file::AtomicFile;
-use crate::args::FormatArg;
 use crate::output::{errln, outln};
 use crate::text::count;
 
@@ -113,16 +112,12 @@ fn report_missing(missing: &[String]) -> ExitCode {
     if missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) }
 }
 
-pub(super) fn convert<E: Engine>(directory: &Path, to: FormatArg) -> Result<ExitCode> {
-    let format = match to {
-        FormatArg::Compact => StoreFormat::Compact,
-        FormatArg::Original => StoreFormat::Original,
-    };
-    match EmbeddedStore::<E>::convert(&EmbeddedConfig::new(directory)?, format)? {
+pub(super) fn convert<E: Engine>(directory: &Path) -> Result<ExitCode> {
+    match EmbeddedStore::<E>::convert(&EmbeddedConfig::new(directory)?)? {
         Some(copied) => {
-            outln!("converted {} to the {format} format", count(copied.records, "record", "records"))
+            outln!("converted {} to the compact format", count(copied.records, "record", "records"))
         }
-        None => outln!("the store already has the {format} format"),
+        None => outln!("the store already has the compact format"),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -37,7 +37,7 @@ mod batching;
 mod check;
 mod chunks;
 pub(crate) mod compact;
-mod config;
+pub(crate) mod config;
 pub(crate) mod disk;
 mod disk_usage;
 mod disk_watch;

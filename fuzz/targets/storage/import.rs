@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use einmal::claim::{Phase, Record};
-use einmal::{DedupKey, DedupStore, FjallStore, Incomplete, StoreFormat};
+use einmal::{DedupKey, DedupStore, FjallStore, Incomplete};
 use einmal_fuzz::reached;
 use sha2::{Digest, Sha256};
 
 use crate::store::{config, read_all};
 
-const COMPACT: u8 = 1;
-const INCOMPLETE: u8 = 2;
+pub(crate) const INCOMPLETE: u8 = 2;
 /// With this flag, the input is the whole export.
 pub(crate) const RAW: u8 = 4;
 
@@ -22,8 +21,7 @@ type Frame<'a> = (u8, &'a [u8], &'a [u8]);
 pub(crate) async fn check(flags: u8, input: &[u8]) {
     let export = if flags & RAW == 0 { sealed(input, flags & INCOMPLETE != 0) } else { input.to_vec() };
     let directory = tempfile::tempdir().unwrap();
-    let format = if flags & COMPACT == 0 { StoreFormat::Original } else { StoreFormat::Compact };
-    let config = config(directory.path()).format(format).build().unwrap();
+    let config = config(directory.path()).build().unwrap();
     if FjallStore::import(&config, &export[..], Incomplete::Accept).is_err() {
         return;
     }

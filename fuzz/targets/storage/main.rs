@@ -38,7 +38,7 @@ fn write_seeds() {
         all.push([&[1], &message[..]].concat());
         all.push([&[2], &block_on(entries::encoded(message))[..]].concat());
     }
-    all.extend((0..4).map(|flags| [&[3, flags], &frames[..]].concat()));
+    all.extend([0, import::INCOMPLETE].map(|flags| [&[3, flags], &frames[..]].concat()));
     all.push([&[3, import::RAW], &sample.export[..]].concat());
     seeds::write("storage", all);
 }

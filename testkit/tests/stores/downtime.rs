@@ -5,6 +5,7 @@ mod relay;
 
 use std::time::Duration;
 
+use einmal::__private::with_test_format;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Rules, Token};
 use einmal::jobs::{Job, Jobs};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
@@ -44,8 +45,10 @@ async fn remembers(store: &impl DedupStore, id: &str) -> bool {
 
 async fn retention_counts_running_time<E: Engine>(format: StoreFormat) {
     let (dir, clock) = (TempDir::new().unwrap(), ManualClock::new());
-    let config =
-        EmbeddedConfig::<E>::builder(dir.path()).clock(clock.shared()).format(format).build().unwrap();
+    let config = with_test_format(EmbeddedConfig::<E>::builder(dir.path()), format)
+        .clock(clock.shared())
+        .build()
+        .unwrap();
     let restart = async |store: EmbeddedStore<E>, date| {
         store.close().await.unwrap();
         clock.set_wall(date);
@@ -112,12 +115,13 @@ async fn idle_device_that_restarts_every_hour_expires_its_ids() {
 #[tokio::test]
 async fn restored_job_and_brief_runs_do_not_hold_back_purging() {
     let (dir, clock) = (TempDir::new().unwrap(), ManualClock::new());
-    let config = EmbeddedConfig::builder(dir.path()).clock(clock.shared()).format(StoreFormat::Original);
+    let config =
+        with_test_format(EmbeddedConfig::builder(dir.path()), StoreFormat::Original).clock(clock.shared());
     let config = config.count_downtime(false).build().unwrap();
     let store = SledStore::open(config.clone()).await.unwrap();
     let _ = Jobs::builder(store.clone(), "q").build().unwrap().enqueue(Job::new("job", "")).await.unwrap();
     store.close().await.unwrap();
-    SledStore::convert(&config, StoreFormat::Compact).unwrap();
+    SledStore::convert(&config).unwrap();
     for boot in 0..2 {
         clock.set_wall(START.after(30 * DAY));
         let store = SledStore::open(config.clone()).await.unwrap();
@@ -133,7 +137,8 @@ async fn restored_job_and_brief_runs_do_not_hold_back_purging() {
 #[tokio::test]
 async fn ignored_downtime_survives_a_conversion_until_the_user_counts_it() {
     let (dir, clock) = (TempDir::new().unwrap(), ManualClock::new());
-    let config = || EmbeddedConfig::builder(dir.path()).clock(clock.shared()).format(StoreFormat::Original);
+    let config =
+        || with_test_format(EmbeddedConfig::builder(dir.path()), StoreFormat::Original).clock(clock.shared());
     let store = SledStore::open(config().count_downtime(false).build().unwrap()).await.unwrap();
     complete(&store, "a", DAY).await;
     store.close().await.unwrap();
@@ -146,13 +151,13 @@ async fn ignored_downtime_survives_a_conversion_until_the_user_counts_it() {
         store.local_state().unwrap().ignore_downtime();
         assert_eq!(remembers(&store, "a").await, is_remembered);
         store.close().await.unwrap();
-        SledStore::convert(&config, StoreFormat::Compact).unwrap();
+        SledStore::convert(&config).unwrap();
     }
 }
 
 async fn brief_ids_are_purged_on_time<E: Engine>(format: StoreFormat) {
     let (dir, clock) = (TempDir::new().unwrap(), ManualClock::new());
-    let config = EmbeddedConfig::<E>::builder(dir.path()).clock(clock.shared()).format(format);
+    let config = with_test_format(EmbeddedConfig::<E>::builder(dir.path()), format).clock(clock.shared());
     let config = config.count_downtime(false).build().unwrap();
     let mut store = EmbeddedStore::open(config.clone()).await.unwrap();
     complete(&store, "week", 8 * DAY).await;

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use einmal::__private::with_test_format;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Failing, Rules, SettleRequest, Token, Transition};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::fjall::{Durability, Fjall};
@@ -24,9 +25,8 @@ fn key(id: u32) -> DedupKey {
 }
 
 fn config<E: Engine>(path: &Path, clock: &ManualClock, format: StoreFormat) -> EmbeddedConfig<E> {
-    EmbeddedConfig::builder(path)
+    with_test_format(EmbeddedConfig::builder(path), format)
         .clock(clock.shared())
-        .format(format)
         .durability(Durability::Flush)
         .build()
         .unwrap()

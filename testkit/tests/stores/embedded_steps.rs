@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use einmal::__private::with_test_format;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Rules, Token};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine, WritePoint};
 use einmal::store::queue::QueueStore;
@@ -50,10 +51,11 @@ async fn remove(store: &dyn DedupStore, claim: &Claim) {
     store.steps().unwrap().remove_steps(vec![(claim.key.clone(), claim.fence)]).await.unwrap();
 }
 
-async fn copies_keep_steps<Source: Engine, Destination: Engine>(format: StoreFormat, converted: StoreFormat) {
+async fn copies_keep_steps<Source: Engine, Destination: Engine>(format: StoreFormat) {
     let directory = TempDir::new().unwrap();
-    let config = EmbeddedConfig::<Source>::builder(directory.path().join("source")).format(format);
-    let store = EmbeddedStore::open(config.build().unwrap()).await.unwrap();
+    let config = EmbeddedConfig::<Source>::builder(directory.path().join("source"));
+    let config = with_test_format(config, format).build().unwrap();
+    let store = EmbeddedStore::open(config.clone()).await.unwrap();
     let claim = acquire(&store, new_key()).await;
     for step in [step("a", 0, 50_000), step("a", 1, 20_000), step("ab", 2, 0)] {
         write(&store, &claim, step).await;
@@ -66,16 +68,18 @@ async fn copies_keep_steps<Source: Engine, Destination: Engine>(format: StoreFor
 
     let copy = EmbeddedConfig::<Destination>::new(directory.path().join("copy")).unwrap();
     EmbeddedStore::import(&copy, backup.as_slice(), Incomplete::Refuse).unwrap();
-    EmbeddedStore::convert(&copy, converted).unwrap().unwrap();
     let verified = EmbeddedStore::verify(&copy).unwrap();
     assert_eq!((verified.findings, verified.user_entries), (vec![], 0));
     assert_eq!(read(&EmbeddedStore::open(copy).await.unwrap(), &claim).await, steps);
+
+    assert_eq!(EmbeddedStore::convert(&config).unwrap().is_some(), format == StoreFormat::Original);
+    assert_eq!(read(&EmbeddedStore::open(config).await.unwrap(), &claim).await, steps);
 }
 
 #[tokio::test]
 async fn steps_survive_backup_import_and_conversion() {
-    copies_keep_steps::<Sled, Fjall>(StoreFormat::Original, StoreFormat::Compact).await;
-    copies_keep_steps::<Fjall, Sled>(StoreFormat::Compact, StoreFormat::Original).await;
+    copies_keep_steps::<Sled, Fjall>(StoreFormat::Original).await;
+    copies_keep_steps::<Fjall, Sled>(StoreFormat::Compact).await;
 }
 
 #[tokio::test]

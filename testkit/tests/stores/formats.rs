@@ -1,10 +1,11 @@
-//! Tests the two formats of the embedded stores, and the conversion between them.
+//! Tests the two formats of the embedded stores, and the conversion to the compact one.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::__private::with_test_format;
 use einmal::StoreFormat::{self, Compact, Original};
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Record, Rules, SettleAnswer, Token};
 use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
@@ -53,7 +54,7 @@ macro_rules! on_both_engines {
 
 on_both_engines!(
     converted_records_are_unchanged_and_expire,
-    format_changes_only_on_request,
+    imported_and_reset_stores_are_compact,
     open_or_damaged_store_is_not_converted,
     interrupted_conversion_loses_nothing
 );
@@ -69,7 +70,7 @@ impl<E: Engine> Fixture<E> {
         let (directory, clock) = (TempDir::new().unwrap(), ManualClock::default());
         let mut builder = EmbeddedConfig::builder(directory.path()).clock(clock.shared());
         if let Some(format) = format {
-            builder = builder.format(format);
+            builder = with_test_format(builder, format);
         }
         Self { directory, clock, config: builder.build().unwrap() }
     }
@@ -163,38 +164,50 @@ fn orders() -> Scope {
 async fn converted_records_are_unchanged_and_expire<E: Engine>() {
     let long = "s".repeat(255);
     let scopes = [orders(), Scope::new(&long).unwrap(), Scope::with_prefix("http:", &long).unwrap()];
-    for (from, to) in [(Original, Compact), (Compact, Original)] {
-        let fixture = Fixture::<E>::new(Some(from));
+    for format in [Original, Compact] {
+        let fixture = Fixture::<E>::new(Some(Original));
         let records = fixture.fill(&scopes).await;
-        let notes = fixture.directory.path().join("notes.txt");
-        fs::write(&notes, "").unwrap();
-        assert!(EmbeddedStore::convert(&fixture.config, from).unwrap().is_none());
-        assert!(EmbeddedStore::convert(&fixture.config, to).unwrap().is_some());
-        assert!(notes.exists() && !notes.with_file_name("einmal.convert").exists());
+        if format == Compact {
+            let notes = fixture.directory.path().join("notes.txt");
+            fs::write(&notes, "").unwrap();
+            assert!(EmbeddedStore::convert(&fixture.config).unwrap().is_some());
+            assert!(EmbeddedStore::convert(&fixture.config).unwrap().is_none());
+            assert!(notes.exists() && !notes.with_file_name("einmal.convert").exists());
+        }
         assert_eq!(fixture.records().await, records);
-        assert_eq!(fixture.verified_format(), to);
+        assert_eq!(fixture.verified_format(), format);
 
         let store = fixture.open().await;
         fixture.clock.advance(2 * HOUR);
         while store.purge_expired(1000).await.unwrap().more {}
         assert_eq!(store.stats().await.unwrap().keys, 0);
         store.close().await.unwrap();
-        assert_eq!(fixture.verified_format(), to);
-        assert_eq!(EmbeddedStore::convert(&fixture.config, from).unwrap().unwrap().records, 0);
+        assert_eq!(fixture.verified_format(), format);
+        let copied = EmbeddedStore::convert(&fixture.config).unwrap().map(|copied| copied.records);
+        assert_eq!(copied, (format == Original).then_some(0));
     }
 }
 
-async fn format_changes_only_on_request<E: Engine>() {
+async fn imported_and_reset_stores_are_compact<E: Engine>() {
     for (setting, format) in [(None, Compact), (Some(Original), Original)] {
-        let (first, restored) = (Fixture::<E>::new(setting), Fixture::<E>::new(None));
-        first.fill(&[orders()]).await;
+        let mut first = Fixture::<E>::new(setting);
+        first.open().await.close().await.unwrap();
+        // From here on, the store is used with the settings that a program can make.
+        first.config =
+            EmbeddedConfig::builder(first.directory.path()).clock(first.clock.shared()).build().unwrap();
+        let records = first.fill(&[orders()]).await;
+        assert_eq!(first.verified_format(), format);
+
+        let restored = Fixture::<E>::new(None);
         EmbeddedStore::import(&restored.config, &first.export()[..], Incomplete::Refuse).unwrap();
-        restored.records().await;
-        assert_eq!(restored.verified_format(), format);
+        assert_eq!((restored.records().await, restored.verified_format()), (records, Compact));
+
         let path = restored.directory.path();
         fs::rename(path.join("db"), path.join("lost")).unwrap();
-        EmbeddedStore::reset(&restored.config).unwrap();
-        assert_eq!(restored.verified_format(), format);
+        for fixture in [first, restored] {
+            EmbeddedStore::reset(&fixture.config).unwrap();
+            assert_eq!((fixture.records().await, fixture.verified_format()), (vec![], Compact));
+        }
     }
 }
 
@@ -202,7 +215,7 @@ async fn open_or_damaged_store_is_not_converted<E: Engine>() {
     let fixture = Fixture::<E>::new(Some(Original));
     let records = fixture.fill(&[orders()]).await;
     let store = fixture.open().await;
-    let error = EmbeddedStore::convert(&fixture.config, Compact).unwrap_err();
+    let error = EmbeddedStore::convert(&fixture.config).unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Locked);
     assert!(std::error::Error::source(&error).is_none(), "{error:?}");
     store.close().await.unwrap();
@@ -211,7 +224,7 @@ async fn open_or_damaged_store_is_not_converted<E: Engine>() {
     let journal = fixture.directory.path().join("einmal.started");
     let intact = fs::read(&journal).unwrap();
     fs::write(&journal, [&intact[..8], &[1], &intact[9..]].concat()).unwrap();
-    let error = EmbeddedStore::convert(&fixture.config, Compact).unwrap_err().to_string();
+    let error = EmbeddedStore::convert(&fixture.config).unwrap_err().to_string();
     assert!(error.contains("not converted") && error.contains("missing: batches"), "{error}");
     assert!(!journal.with_file_name("einmal.convert").exists());
     fs::write(&journal, intact).unwrap();
@@ -228,7 +241,7 @@ async fn interrupted_conversion_loses_nothing<E: Engine>() {
         let records = fixture.fill(&[orders()]).await;
         let path = fixture.directory.path();
         let (staging, new) = (path.join("einmal.convert"), path.join("einmal.convert/new"));
-        let copy = EmbeddedConfig::<E>::builder(&new).format(Compact).build().unwrap();
+        let copy = EmbeddedConfig::<E>::builder(&new).build().unwrap();
         EmbeddedStore::import(&copy, &fixture.export()[..], Incomplete::Refuse).unwrap();
         if steps >= 1 {
             fs::rename(path.join("db"), staging.join("old")).unwrap();

@@ -9,6 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
+use einmal::__private::with_test_format;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Rules, Token};
 use einmal::jobs::{Job, Jobs};
 use einmal::outbox::{Message, Outbox};
@@ -150,7 +151,7 @@ async fn stalled_backup<E: Engine>(
 async fn backup_has_the_state_at_its_start<E: Engine>() {
     for (format, stall_at) in [(StoreFormat::Compact, 0), (StoreFormat::Original, 60_000)] {
         let directory = TempDir::new().unwrap();
-        let store = open(small::<E>(&directory).format(format)).await;
+        let store = open(with_test_format(small::<E>(&directory), format)).await;
         fill(&store, 0..400, 1, 200).await;
         let _running = claim(&store).await;
         let before = contents(&store).await;

@@ -224,21 +224,20 @@ async fn embedded_jobs_of_0_1_1_are_cancelled_and_rescheduled() {
 }
 
 #[tokio::test]
-async fn stores_of_0_1_2_are_converted_and_their_work_is_finished() {
-    use StoreFormat::{Compact, Original};
+async fn original_stores_are_converted_and_their_work_is_finished() {
     tokio::join!(
-        Box::pin(convert_and_check::<Sled>("sled", &[Compact, Original])),
-        Box::pin(convert_and_check::<Fjall>("fjall", &[Compact]))
+        Box::pin(convert_and_check::<Sled>(Release::V0_1_2, "sled")),
+        Box::pin(convert_and_check::<Fjall>(Release::V0_1_2, "fjall")),
+        Box::pin(convert_and_check::<Sled>(Release::V0_1_10, "sled-original")),
+        Box::pin(convert_and_check::<Fjall>(Release::V0_1_10, "fjall-original"))
     );
 }
 
-async fn convert_and_check<E: Engine>(name: &str, formats: &[StoreFormat]) {
-    let released = ReleasedStore::unpack(Release::V0_1_2, name);
+async fn convert_and_check<E: Engine>(release: Release, name: &str) {
+    let released = ReleasedStore::unpack(release, name);
     let config = EmbeddedConfig::<E>::new(released.path("store")).unwrap();
-    for format in formats {
-        assert!(EmbeddedStore::convert(&config, *format).unwrap().is_some());
-        assert_intact(&config, *format);
-    }
+    assert!(EmbeddedStore::convert(&config).unwrap().is_some());
+    assert_intact(&config, StoreFormat::Compact);
     check_store::<E>(&released, config.path()).await;
 }
 
@@ -272,7 +271,7 @@ async fn import_and_check<E: Engine>(release: Release) {
     let export = File::open(released.path("export")).unwrap();
     let imported = EmbeddedStore::import(&config, export, Incomplete::Refuse).unwrap();
     assert_eq!((imported.user_entries, imported.missing), (3, vec![]));
-    assert_intact(&config, release.store_format());
+    assert_intact(&config, StoreFormat::Compact);
     check_store::<E>(&released, &released.path("imported")).await;
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Result, bail};
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::with_test_format;
 use einmal::claim::{ClaimRequest, Rules, Token};
 use einmal::{
     DedupKey, Durability, FjallConfig, FjallStore, MessageId, Scope, SledConfig, SledStore, StoreError,
@@ -119,7 +120,7 @@ macro_rules! embedded {
 
             async fn open_in(directory: &Path, durability: Durability, format: StoreFormat) -> Result<Self, StoreError> {
                 // A small write-ahead log ensures that every cycle also writes to the database.
-                let builder = <$config>::builder(directory).durability(durability).format(format);
+                let builder = with_test_format(<$config>::builder(directory), format).durability(durability);
                 let config = builder.log_bytes(64 << 10);
                 // The tests of a full disk need a write to fail.
                 let config = config.watch_free_space(false).build();

@@ -21,7 +21,6 @@ pub(crate) struct Task {
     pub(crate) retention: Duration,
     pub(crate) rate: Option<u32>,
     pub(crate) unordered: bool,
-    pub(crate) original_format: bool,
 }
 
 /// Counters since the start, and current sizes.

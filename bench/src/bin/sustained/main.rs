@@ -38,9 +38,6 @@ struct Args {
     /// Runs 64 handlers without any order, instead of six partitions in order.
     #[arg(long)]
     unordered: bool,
-    /// Creates sled and fjall in the original format instead of the compact one.
-    #[arg(long)]
-    original_format: bool,
     /// The directory below which the stores are created.
     #[arg(long, default_value_os_t = scratch_dir())]
     dir: PathBuf,
@@ -114,7 +111,6 @@ fn measure(args: &Args, subject: Subject, retention: u32, retentions: f64) -> Re
         retention: Duration::from_secs(retention.into()),
         rate: args.rate,
         unordered: args.unordered,
-        original_format: args.original_format,
     };
     println!(
         "\n{subject:?}, with a retention of {retention} s, in {}\n{}",

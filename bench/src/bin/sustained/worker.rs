@@ -13,7 +13,7 @@ use einmal::store::sled::Sled;
 use einmal::worker::{Ack, Assignment, Incoming, Lanes, Source, Worker, WorkerConfig};
 use einmal::{
     Answers, BatchTxHandler, Context, DedupStore, Delivery, Failure, IdSource, Idempotent, Identify,
-    InboxMode, Policy, Position, Reply, Scope, Settings, StoreFormat,
+    InboxMode, Policy, Position, Reply, Scope, Settings,
 };
 use einmal_bench::{now, uuid};
 use einmal_postgres::{PostgresConfig, PostgresStore, PostgresTx};
@@ -87,7 +87,6 @@ impl BatchTxHandler<PostgresStore> for Batches {
 async fn open<E: Engine>(task: &Task) -> Result<EmbeddedStore<E>> {
     const MAX_KEYS: usize = 1_000_000_000;
     let config = EmbeddedConfig::<E>::builder(task.dir.join("store"))
-        .format(if task.original_format { StoreFormat::Original } else { StoreFormat::Compact })
         .max_keys(MAX_KEYS)
         .max_keys_per_scope(MAX_KEYS)
         .max_bytes(1 << 40);

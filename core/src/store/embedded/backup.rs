@@ -88,7 +88,7 @@ impl Backup {
             self.ask_for_flush()?;
             std::thread::sleep(START_POLL_INTERVAL);
         };
-        let header = ExportHeader::new(shared.engine, Some(shared.format), Some(metadata));
+        let header = ExportHeader::new(shared.engine, Some(metadata));
         let space_at_start = free_bytes(&shared.base.path)
             .filter(|_| shared.base.watch_free_space)
             .map(|free| (free, directory_bytes(&shared.base.path)));

@@ -76,8 +76,8 @@ pub struct BaseConfig {
     pub(crate) path: PathBuf,
     pub(crate) durability: Durability,
     pub(crate) commit_interval: Duration,
-    /// The format that was requested for a new store. An existing store may have another one.
-    pub(crate) new_format: Option<StoreFormat>,
+    /// The format of a store that is created when it is opened. Only tests change it.
+    pub(crate) new_format: StoreFormat,
     pub(crate) cache_bytes: u64,
     pub(crate) log_bytes: u64,
     pub(crate) max_keys: Option<usize>,
@@ -116,7 +116,7 @@ impl<E: Engine> EmbeddedConfig<E> {
                     path: path.as_ref().to_owned(),
                     durability: Durability::default(),
                     commit_interval: Duration::ZERO,
-                    new_format: None,
+                    new_format: StoreFormat::Compact,
                     cache_bytes: 64 << 20,
                     log_bytes: E::LOG_BYTES,
                     max_keys: None,
@@ -156,6 +156,15 @@ pub struct EmbeddedConfigBuilder<E: Engine> {
     pub(crate) config: EmbeddedConfig<E>,
 }
 
+/// For Einmal's own tests of the original format: makes `open` create a missing store in `format`.
+pub const fn with_test_format<E: Engine>(
+    mut builder: EmbeddedConfigBuilder<E>,
+    format: StoreFormat,
+) -> EmbeddedConfigBuilder<E> {
+    builder.config.base.new_format = format;
+    builder
+}
+
 impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// Sets which failures a confirmed write survives. The default is [`Durability::Fsync`].
     pub const fn durability(mut self, durability: Durability) -> Self {
@@ -171,13 +180,6 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
     /// after a conflict between transactions, for a step, and when a job or an MQTT message has been handled.
     pub const fn commit_interval(mut self, interval: Duration) -> Self {
         self.config.base.commit_interval = interval;
-        self
-    }
-
-    /// Sets the format in which the store is created. The default is [`StoreFormat::Compact`], but an import or a
-    /// reset keeps the format of the old store. Opening an existing store never changes its format.
-    pub const fn format(mut self, format: StoreFormat) -> Self {
-        self.config.base.new_format = Some(format);
         self
     }
 

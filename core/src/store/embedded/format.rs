@@ -1,15 +1,15 @@
-//! [`StoreFormat`], which selects how an embedded store encodes its records.
+//! [`StoreFormat`], which says how an embedded store encodes its records.
 
 use std::fmt;
 
-/// The on-disk format of an embedded store. A store keeps the format that it was created with until it is
-/// [converted](super::EmbeddedStore::convert).
+/// The on-disk format of an embedded store. Every new, imported or reset store is compact. A store in the original
+/// format keeps it until it is [converted](super::EmbeddedStore::convert).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreFormat {
-    /// The format that every version of Einmal can open. It has a [looser size limit](super::EmbeddedConfigBuilder::max_bytes).
+    /// The format of older stores. It has a [looser size limit](super::EmbeddedConfigBuilder::max_bytes).
     Original,
-    /// Completed IDs take less space and are cheaper to expire. Einmal 0.1.2 and earlier refuse to open such a store.
+    /// Completed IDs take less space and are cheaper to expire.
     #[default]
     Compact,
 }

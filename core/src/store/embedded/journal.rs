@@ -27,7 +27,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::encoding;
-use super::format::StoreFormat;
 use crate::claim::Record;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::logs::early::log_early;
@@ -35,9 +34,10 @@ use crate::message::id::DedupKey;
 
 pub(super) const FILE_NAME: &str = "einmal.started";
 
-/// The header consists of these bytes, the number of the last durable batch, the epoch, and the store's format.
+/// The header consists of these bytes, the number of the last durable batch and the epoch. Existing files can have
+/// the store's format in the next byte, which is ignored.
 const MAGIC: &[u8; 8] = b"EINMAL\0\x02";
-/// The position in the header of the disk usage, which earlier versions neither write nor read.
+/// The position in the header of the disk usage, which a header can lack.
 const DISK_USAGE_OFFSET: usize = 32;
 /// The same for the size that a store in the original format has been allowed to have.
 const ALLOWED_BYTES_OFFSET: usize = 48;
@@ -75,8 +75,6 @@ pub(crate) struct JournalContents {
     pub(crate) batch: u64,
     /// The epoch, or 0 if none is recorded. It is needed only when the database can no longer be read.
     pub(super) epoch: u64,
-    /// The format, which 0.1.2 and earlier do not record. It too is needed only for an unreadable database.
-    pub(super) format: Option<StoreFormat>,
     /// The start markers.
     pub(super) started: Vec<(Slot, DedupKey, Record)>,
 }
@@ -143,10 +141,6 @@ impl Journal {
     /// Records the epoch, which is the number of times the store has been opened.
     pub(super) fn record_epoch(&self, epoch: u64) -> io::Result<()> {
         write_at(&self.file, &epoch.to_be_bytes(), MAGIC.len() as u64 + 8)
-    }
-
-    pub(super) fn record_format(&self, format: StoreFormat) -> io::Result<()> {
-        write_at(&self.file, &[format.version()], MAGIC.len() as u64 + 16)
     }
 
     pub(super) fn record_disk_usage(&self, usage: [u8; 9]) -> io::Result<()> {
@@ -287,8 +281,7 @@ fn read(bytes: &[u8]) -> Option<(JournalContents, FreeSlots)> {
     }
     let epoch =
         rest.get(8..).and_then(<[u8]>::first_chunk::<8>).map_or(0, |epoch| u64::from_be_bytes(*epoch));
-    let format = rest.get(16..17).and_then(StoreFormat::from_version);
-    let mut contents = JournalContents { batch, epoch, format, started: Vec::new() };
+    let mut contents = JournalContents { batch, epoch, started: Vec::new() };
     let mut free = FreeSlots::default();
     for slot in bytes.get(HEADER_LEN..).unwrap_or_default().chunks(SLOT_LEN) {
         match read_slot(slot) {

@@ -3,7 +3,7 @@
 //! These operations work directly on the database's entries. They never claim, take over or expire a key.
 //!
 //! An export omits derived data (expiry lists and key counts), which the import rebuilds. Exporting and importing a
-//! store therefore also compacts it. Its records are always in the original format, so every version can import them.
+//! store therefore also compacts it. Its records are always encoded as in the original format.
 
 mod convert;
 mod export;

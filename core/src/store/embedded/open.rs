@@ -103,7 +103,7 @@ pub(super) fn open<E: Engine>(
     let found = read_metadata(&*disk).map_err(|e| with_context("its metadata cannot be read", e))?;
     let (format, mut metadata) = match found {
         MetadataLookup::Valid(format, metadata) => (format, metadata),
-        MetadataLookup::Empty if creating => (base.new_format.unwrap_or_default(), StoreMetadata::default()),
+        MetadataLookup::Empty if creating => (base.new_format, StoreMetadata::default()),
         MetadataLookup::Empty => {
             return Err(base.error(StoreErrorKind::Corrupt, "its database contains no Einmal metadata"));
         }
@@ -151,7 +151,6 @@ pub(super) fn open<E: Engine>(
     journal
         .record_batch(metadata.batch)
         .and_then(|()| journal.record_epoch(metadata.epoch))
-        .and_then(|()| journal.record_format(format))
         .and_then(|()| journal.sync())
         .map_err(io("its journal einmal.started cannot be written"))?;
     if creating {
@@ -316,7 +315,7 @@ pub(super) fn refuse_newer_format(base: &BaseConfig, disk: &dyn Disk) -> Result<
         Some(stored @ [version]) if StoreFormat::from_version(stored).is_none() => {
             let detail = format!(
                 "its database has a format that this version of Einmal cannot read (number {version}); use the \
-                 version that wrote it to open it or to convert it back"
+                 version that wrote it"
             );
             Err(base.error(StoreErrorKind::Corrupt, &detail).without_advice())
         }

@@ -1,16 +1,16 @@
-//! What `max_bytes` means for a store in the original format, which was sized for Einmal 0.1.2 or earlier.
+//! What `max_bytes` means for a store in the original format, whose owner chose it under looser rules.
 //!
-//! Those versions refused only new IDs, only once the files had reached `max_bytes`, and only until another ID had
+//! Those rules refused only new IDs, only once the files had reached `max_bytes`, and only until another ID had
 //! expired. Such a store keeps that capacity, so its headroom lies above the limit instead of below it.
 //!
-//! Invariant: A store of 0.1.2 takes at least as much work as it did with that version, if its disk has room.
+//! Invariant: A store in the original format takes at least as much work as it was sized for, if its disk has room.
 //! Tested by `store_of_0_1_2_takes_as_much_as_it_did`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use super::journal::Journal;
 
-/// Version 0.1.2 noticed the limit up to 1 MiB of writes late, and each write goes to the log and to the database.
+/// The looser rules noticed the limit up to 1 MiB of writes late, and each write goes to the log and to the database.
 const TOLERANCE_BYTES: u64 = 2 << 20;
 /// Another MiB could still be in its log. These writes are counted, because sled's file can grow by several times their
 /// size.

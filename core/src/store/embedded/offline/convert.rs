@@ -1,4 +1,4 @@
-//! Converts a store to another format, by importing its export into a subdirectory and then [swapping](swap) the files.
+//! Converts a store to the compact format, by importing its export into a subdirectory and then [swapping](swap) the files.
 
 use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
@@ -15,8 +15,8 @@ use crate::store::embedded::{EmbeddedStore, StoreFormat, journal, swap};
 const BUFFER_LEN: usize = 64 << 10;
 
 impl<E: Engine> EmbeddedStore<E> {
-    /// Converts the store at `config` to `format`, with all its contents. Returns what was copied, or `None` if the
-    /// store already has that format.
+    /// Converts the store at `config` to the compact format, with all its contents. Returns what was copied, or `None`
+    /// if the store already has that format.
     ///
     /// The store's directory needs room for a second copy. If the conversion fails or is interrupted, the store opens
     /// whole, in one of the two formats. The store must not be open. This function blocks.
@@ -24,19 +24,19 @@ impl<E: Engine> EmbeddedStore<E> {
     /// # Errors
     /// Returns an error if the directory has no store of this engine, if the store is open elsewhere or damaged, or
     /// if the copy cannot be written.
-    pub fn convert(config: &EmbeddedConfig<E>, format: StoreFormat) -> Result<Option<Imported>, StoreError> {
+    pub fn convert(config: &EmbeddedConfig<E>) -> Result<Option<Imported>, StoreError> {
         let base = &config.base;
         // Every version takes this lock to open the store.
         let _lock = lock_directory(base)?;
         match read_metadata(&*super::open(config)?.0)? {
-            MetadataLookup::Valid(current, _) if current == format => return Ok(None),
-            MetadataLookup::Valid(..) => {}
+            MetadataLookup::Valid(StoreFormat::Compact, _) => return Ok(None),
+            MetadataLookup::Valid(StoreFormat::Original, _) => {}
             MetadataLookup::Empty | MetadataLookup::UnknownFormat => {
                 let detail = "its format version or metadata is missing or not recognized";
                 return Err(base.error(StoreErrorKind::Corrupt, detail));
             }
         }
-        let copied = Self::copy(config, format).map_err(|error| {
+        let copied = Self::copy(config).map_err(|error| {
             // If this fails too, the copy is removed when the store is next opened.
             let _ = swap::clean_up(&base.path);
             let detail = format!("it was not converted, and keeps its format: {}", error.message());
@@ -46,14 +46,14 @@ impl<E: Engine> EmbeddedStore<E> {
         Ok(Some(copied))
     }
 
-    fn copy(config: &EmbeddedConfig<E>, format: StoreFormat) -> Result<Imported, StoreError> {
+    fn copy(config: &EmbeddedConfig<E>) -> Result<Imported, StoreError> {
         let io = |error: io::Error| {
             StoreError::new(StoreErrorKind::Unavailable, format!("the copy cannot be written ({error})"))
                 .with_source(error)
         };
         let path = &config.base.path;
         let mut copy = config.clone();
-        (copy.base.path, copy.base.new_format) = (path.join(swap::NEW), Some(format));
+        copy.base.path = path.join(swap::NEW);
         swap::clean_up(path).and_then(|()| fs::create_dir_all(copy.path())).map_err(io)?;
         let epoch = journal::read_only(path)?.epoch;
         if locks_out_owner(&path.join(journal::FILE_NAME), copy.path()).map_err(io)? {

@@ -69,11 +69,11 @@ impl<E: Engine> EmbeddedStore<E> {
                     disk
                 }
             };
-        let (store_format, metadata) = match read_metadata(&*disk) {
-            Ok(MetadataLookup::Valid(format, metadata)) => (Some(format), Some(metadata)),
+        let metadata = match read_metadata(&*disk) {
+            Ok(MetadataLookup::Valid(_, metadata)) => Some(metadata),
             Ok(MetadataLookup::Empty | MetadataLookup::UnknownFormat) | Err(_) => {
                 totals.add_missing("the state of the store's fencing tokens and clock".to_owned());
-                (None, None)
+                None
             }
         };
         let journaled = journal::read_only(&config.base.path).unwrap_or_else(|error| {
@@ -87,7 +87,7 @@ impl<E: Engine> EmbeddedStore<E> {
                 journaled.batch
             ));
         }
-        let header = ExportHeader::new(E::NAME, store_format.or(journaled.format), metadata);
+        let header = ExportHeader::new(E::NAME, metadata);
         // If the horizon is unreadable, purged records are exported too. They have expired, so that does no harm.
         let horizon = periods::read_horizon(&*disk).ok();
         let mut exporter = Exporter::begin(&mut to, &header, horizon, totals)?;

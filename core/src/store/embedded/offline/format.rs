@@ -14,12 +14,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::error::{StoreError, StoreErrorKind};
-use crate::store::embedded::StoreFormat;
 use crate::store::embedded::encoding::{self, StoreMetadata};
 
 const MAGIC: &[u8] = b"EINMAL EXPORT";
 const VERSION: u8 = 1;
-const COMPACT_SUFFIX: &str = ", compact";
 
 /// The maximum length of a key or value. All entries of a store are much smaller.
 const MAX_LEN: u32 = 16 << 20;
@@ -38,33 +36,22 @@ pub(super) const USER: u8 = b'u';
 pub(super) const APPENDED: u8 = b'a';
 /// Key: an encoded dedup key. Value: the record of a handler that was running when its process died.
 pub(super) const START_MARKER: u8 = b'n';
-/// Key: the key of a queue row, without its first byte. Value: the row. Version 0.1.0 does not know this tag, and
-/// refuses an export that contains it.
+/// Key: the key of a queue row, without its first byte. Value: the row.
 pub(super) const QUEUE: u8 = b'q';
 /// The tag of the trailer frame.
 const END: u8 = b'z';
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::store::embedded) struct ExportHeader {
-    /// The engine's name, followed by [`COMPACT_SUFFIX`] for a compact store. Versions up to 0.1.2 ignore it.
+    /// Starts with the engine's name. An import ignores it.
     source: String,
     /// The store's metadata, or `None` if it was unreadable.
     pub(super) metadata: Option<StoreMetadata>,
 }
 
 impl ExportHeader {
-    pub(in crate::store::embedded) fn new(
-        engine: &str,
-        format: Option<StoreFormat>,
-        metadata: Option<StoreMetadata>,
-    ) -> Self {
-        let suffix = if format == Some(StoreFormat::Compact) { COMPACT_SUFFIX } else { "" };
-        Self { source: format!("{engine}{suffix}"), metadata }
-    }
-
-    /// Returns the format of the store that was exported.
-    pub(super) fn format(&self) -> StoreFormat {
-        if self.source.ends_with(COMPACT_SUFFIX) { StoreFormat::Compact } else { StoreFormat::Original }
+    pub(in crate::store::embedded) fn new(engine: &str, metadata: Option<StoreMetadata>) -> Self {
+        Self { source: engine.to_owned(), metadata }
     }
 }
 
@@ -242,7 +229,7 @@ mod tests {
         for (batch, is_valid) in [(1, true), (u64::MAX, false)] {
             let metadata = StoreMetadata { batch, ..StoreMetadata::default() };
             let mut export = Vec::new();
-            let writer = ExportWriter::begin(&mut export, &ExportHeader::new("fjall", None, Some(metadata)));
+            let writer = ExportWriter::begin(&mut export, &ExportHeader::new("fjall", Some(metadata)));
             writer.unwrap().end(&ExportSummary::default()).unwrap();
             assert_eq!(ExportReader::begin(&export[..]).is_ok(), is_valid, "{batch}");
         }

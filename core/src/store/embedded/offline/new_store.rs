@@ -64,14 +64,13 @@ impl<'a, E: Engine> NewStore<'a, E> {
     /// Writes the metadata and the journal, syncs them, and removes the marker files.
     pub(super) fn finish(
         self,
-        format: StoreFormat,
         metadata: &StoreMetadata,
         start_markers: &[(DedupKey, Record)],
     ) -> Result<(), StoreError> {
         let Self { config, disk } = self;
         let path = &config.base.path;
         let last = Batch::from([
-            (encoding::FORMAT_KEY.to_vec(), Some(vec![format.version()])),
+            (encoding::FORMAT_KEY.to_vec(), Some(vec![StoreFormat::Compact.version()])),
             (encoding::METADATA_KEY.to_vec(), Some(encoding::encode(metadata)?)),
         ]);
         disk.write_durably(changes(&last), encoding::METADATA_KEY)?;
@@ -81,10 +80,7 @@ impl<'a, E: Engine> NewStore<'a, E> {
         }
         let recorded =
             journal.record_batch(metadata.batch).and_then(|()| journal.record_epoch(metadata.epoch));
-        recorded
-            .and_then(|()| journal.record_format(format))
-            .and_then(|()| journal.sync())
-            .map_err(|error| creation_error(config, error))?;
+        recorded.and_then(|()| journal.sync()).map_err(|error| creation_error(config, error))?;
         // Close the database first, so that its final writes are done before the markers are removed.
         drop(disk);
         let unmark = || {

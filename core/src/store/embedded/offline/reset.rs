@@ -14,7 +14,7 @@ use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{
     MetadataLookup, file_names, lock_directory, open_database, read_metadata, sync_directory,
 };
-use crate::store::embedded::{EmbeddedStore, StoreFormat, journal, wal};
+use crate::store::embedded::{EmbeddedStore, journal, wal};
 
 /// The name prefix of the subdirectories that the old files are moved to.
 const ARCHIVE_PREFIX: &str = "einmal.reset.";
@@ -46,14 +46,12 @@ impl<E: Engine> EmbeddedStore<E> {
         let time = StoreTime::begin(base.clock.clone());
         let mut metadata = StoreMetadata { epoch: 0, batch: 0, mark: time.mark() };
         let _lock = lock_directory(base)?;
-        let mut format = base.new_format;
         if E::exists(&base.path) {
             match open_database::<E>(base) {
                 Ok(disk) => {
                     // Ignore a damaged log, which may be the reason for the reset.
                     let _ = wal::recover(&base.path, &*disk);
-                    if let Ok(MetadataLookup::Valid(old_format, old)) = read_metadata(&*disk) {
-                        format = format.or(Some(old_format));
+                    if let Ok(MetadataLookup::Valid(_, old)) = read_metadata(&*disk) {
                         metadata.epoch = old.epoch;
                         metadata.mark.store_time = metadata.mark.store_time.max(old.mark.store_time);
                         metadata.mark.highest_wall = metadata.mark.highest_wall.max(old.mark.highest_wall);
@@ -64,15 +62,14 @@ impl<E: Engine> EmbeddedStore<E> {
                 Err(_) => {}
             }
         }
-        // The journal has a synced copy of the epoch and the format, in case the database is unreadable.
+        // The journal has a synced copy of the epoch, in case the database is unreadable.
         let journaled = journal::read_only(&base.path).unwrap_or_default();
         metadata.epoch = metadata.epoch.max(journaled.epoch);
-        let format = format.or(journaled.format).unwrap_or(StoreFormat::Original);
         if metadata.epoch == 0 {
             metadata.epoch = epoch_from_wall_time(base.clock.wall());
         }
         let old = archive_old_files(&base.path).map_err(|error| creation_error(config, error))?;
-        NewStore::begin(config, survives_reset)?.finish(format, &metadata, &[])?;
+        NewStore::begin(config, survives_reset)?.finish(&metadata, &[])?;
         Ok(Reset { old })
     }
 }

@@ -6,7 +6,9 @@ use crate::claim::Failing;
 /// Opens a store in the format that indexes every record.
 async fn open_indexed(path: &Path, clock: &Arc<ManualClock>) -> Store {
     let config = Config::builder(path).clock(Arc::<ManualClock>::clone(clock));
-    Store::open(config.format(crate::StoreFormat::Original).build().unwrap()).await.unwrap()
+    Store::open(crate::__private::with_test_format(config, crate::StoreFormat::Original).build().unwrap())
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
