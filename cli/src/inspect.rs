@@ -41,7 +41,8 @@ enum StateArg {
     #[value(alias = "waiting-to-run")]
     Released,
     /// The message has failed permanently, and its dead letter is not published yet.
-    #[value(alias = "being-dead-lettered")]
+    // `owed` is the name of this state in the JSON output.
+    #[value(aliases = ["owed", "being-dead-lettered"])]
     DeadLetterPending,
     /// The message has been dead-lettered.
     Failed,

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::clock::Timestamp;
 use crate::error::MAX_REASON_LEN;
 
-/// The explanations for three failure reasons of Einmal's own. They are stored as text instead of as new
-/// [`FailReason`] variants, so that older workers can read them. The texts are part of the stored format.
+/// The explanations for three failure reasons of Einmal's own. They are stored as text instead of as
+/// [`FailReason`] variants. The texts are part of the stored format.
 pub(crate) const CANCELLED: &str = "cancelled on request";
 const INTERRUPTED: &str = "interrupted: outcome unknown";
 const LATE: &str = "late: older than the retention";

@@ -39,7 +39,6 @@ const SHORT_FORMAT: u8 = 2;
 const STARTED: u8 = 1;
 const ISOLATED: u8 = 2;
 const HAS_FINGERPRINT: u8 = 4;
-/// Version 0.1.1 ignores this flag, and reports one attempt more.
 const CANCELLED_WHILE_WAITING: u8 = 8;
 const FINGERPRINT_LEN: usize = 33;
 

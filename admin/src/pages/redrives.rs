@@ -98,7 +98,7 @@ pub(crate) fn summary(
     }
 }
 
-/// Names the errors of a redrive. Older versions stored only its size.
+/// Names the errors of a redrive. A stored plan without a description has only its size.
 pub(crate) fn title(redrive: &Redrive) -> Markup {
     redrive.what.as_ref().map_or_else(|| short_text(count(redrive.total as u64, "dead letter")), short_text)
 }

@@ -73,7 +73,7 @@ fn batches(count: u32) -> impl Iterator<Item = Range<u32>> {
     (0..count).step_by(BATCH_SIZE as usize).map(move |start| start..count.min(start + BATCH_SIZE))
 }
 
-/// Stores a batch with concurrent calls, which share their fsyncs. Like an earlier version, this indexes nothing.
+/// Stores a batch with concurrent calls, which share their fsyncs. This indexes nothing.
 async fn add(store: impl DedupStore, batch: Range<u32>) -> Result<()> {
     let (operator, all) = (Operator::new(store), Vec::from_iter(batch.map(dead_letter)));
     try_join_all(all.chunks(32).map(|some| operator.collect(some, None, Reading::Moves))).await?;

@@ -96,7 +96,7 @@ impl Fingerprint {
     /// matters. For use by adapters.
     ///
     /// If `compute` depends on a number that a double cannot represent, the result has a separate version. The first
-    /// half of its digest comes from the fingerprint with rounded numbers, which Einmal stored up to release 0.1.1,
+    /// half of its digest comes from the fingerprint with rounded numbers, which existing records can have,
     /// and the second half is exact. `compute` must return a built-in version or the first custom version.
     #[doc(hidden)]
     #[must_use]
@@ -114,7 +114,7 @@ impl Fingerprint {
     }
 
     /// Adds an event's type to the hash of its payload. Like exact numbers, the type changes only the second half of the
-    /// digest, so every store and version 0.1.2 still compare the payload with that of a fingerprint without a type.
+    /// digest, so every store still compares the payload with that of a fingerprint without a type.
     fn with_type(mut self, event_type: Option<EventType<'_>>) -> Self {
         let (Self::RAW | Self::JSON, Some([namespace, name])) = (self.version, event_type) else {
             return self;
@@ -201,8 +201,6 @@ impl Fingerprint {
     /// fingerprint still conflicts with an ordinary fingerprint of the same rule if the two payloads differ even with
     /// rounded numbers. Likewise, a fingerprint with an [event's type](FingerprintPolicy::Message) conflicts with one
     /// without a type if the payloads differ.
-    ///
-    /// Workers before version 0.1.2 do not check the content against a fingerprint of that separate version.
     #[must_use]
     pub fn conflicts_with(&self, other: &Self) -> bool {
         if self.version == other.version {

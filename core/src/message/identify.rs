@@ -258,7 +258,7 @@ impl Identify {
     /// Never skips a payload that might contain the ID. JSON with a byte order mark is parsed like any other JSON. A
     /// message whose payload cannot be parsed has no ID, instead of getting its ID from the next source.
     ///
-    /// Without this setting, such a message gets its ID from the next source, as in earlier versions, and a warning
+    /// Without this setting, such a message gets its ID from the next source, and a warning
     /// is logged. Enabling the setting can change that ID, so a message that was already processed runs again if it
     /// is redelivered. Enable it in new programs.
     ///

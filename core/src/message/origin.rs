@@ -20,8 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 ///
 /// Origins are recorded in the store's queue `einmal:origins` about every ten minutes while messages arrive, so they
 /// are compared across processes and restarts. If the store has no queue, they are compared only within the process.
-/// An origin is forgotten, and the health issue clears, when the retention of its last message ends. Workers before
-/// version 0.1.2 record no origins.
+/// An origin is forgotten, and the health issue clears, when the retention of its last message ends.
 ///
 /// ```
 /// let origin = einmal::Origin::new("SQS queue", ["account 123456789012 in eu-west-1"]);
@@ -51,8 +50,8 @@ pub fn with_topic_filters(mut origin: Origin, filters: &[String]) -> Origin {
     origin
 }
 
-/// Names the prefix that a router has stripped from a webhook's path. It is not part of the location, because versions
-/// up to 0.1.4 record the location without it, and would take the same endpoint for a second origin.
+/// Names the prefix that a router has stripped from a webhook's path. It is not part of the location, because stored
+/// origins have the location without it, and the same endpoint would be taken for a second origin.
 #[must_use]
 pub fn with_path_prefix(mut origin: Origin, prefix: String) -> Origin {
     let parts = Arc::make_mut(&mut origin.0);

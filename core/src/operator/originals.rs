@@ -1,6 +1,6 @@
 //! Removes the [originals](crate::store::originals) that no stored event refers to any more.
 //!
-//! Nothing counts references, so any version may remove events, and may crash while it does. A scan is no snapshot: it
+//! Nothing counts references, so any process may remove events, and may crash while it does. A scan is no snapshot: it
 //! can miss an event that is moving, or that is about to be stored. So an original must be unused and untouched in
 //! three passes in a row.
 //!
@@ -44,7 +44,7 @@ struct TableState {
 pub(super) struct References {
     /// The number of events for the order hash of each original.
     pub(super) counts: HashMap<u64, usize>,
-    /// The numbers of the dead letters that a worker of version 0.1.3 or earlier has made of waiting events.
+    /// The numbers of the events that are stored as `unreadable` dead letters, although they can be read.
     unread: Vec<u64>,
 }
 
@@ -121,7 +121,7 @@ impl Operator {
         let Some(Counts { queue, .. }) = queue else { return Ok(()) };
         for numbers in unread.chunks(256) {
             let count = self.call(self.queue()?.resend(queue, numbers.to_vec())).await?;
-            tracing::warn!(%queue, count, "events are requeued because an older worker could not read them: upgrade it");
+            tracing::warn!(%queue, count, "events that were dead-lettered as unreadable can be read now, and are requeued");
         }
         Ok(())
     }

@@ -102,16 +102,14 @@ struct Plan {
     at: Timestamp,
     actor: Actor,
     options: RedriveOptions,
-    /// Absent from the plans of version 0.1.1 and earlier.
+    /// A stored plan can lack the description of its selection.
     what: Option<String>,
     /// The row numbers of the dead letters, delta-encoded.
     numbers: Vec<u64>,
-    /// The same for the dead letters that [need an ID](DeadLetterKind::NeedsId), which follow the others. Workers of
-    /// version 0.1.2 and earlier must not see them: after a takeover, they could remove one that has not run.
+    /// The same for the dead letters that [need an ID](DeadLetterKind::NeedsId), which follow the others.
     #[serde(default)]
     without_id: Vec<u64>,
-    /// The plain numbers of the dead letters that must not run in ascending order. They come last, and workers of version
-    /// 0.1.2 and earlier leave them in place.
+    /// The plain numbers of the dead letters that must not run in ascending order. They come last.
     #[serde(default)]
     reordered: Vec<u64>,
 }
@@ -198,7 +196,7 @@ pub struct Redrive {
     #[serde(flatten)]
     pub actor: Actor,
     /// The selection and its errors, as the audit log describes them. A selection that spans several queues has a
-    /// redrive for each. It is `None` if an older version started the redrive.
+    /// redrive for each. It is `None` if the redrive was stored without a description.
     pub what: Option<String>,
     /// When it was requested.
     pub at: Timestamp,
@@ -432,7 +430,7 @@ impl Operator {
     }
 }
 
-/// Reads the counts of an ended redrive. The dead letters that an older worker did not see count as refused.
+/// Reads the counts of an ended redrive. The dead letters that the stored counts omit count as refused.
 fn final_counts(row: &Listed, total: usize) -> Option<RedriveCounts> {
     let counts = serde_json::from_str(row.history.last_error.as_ref()?).ok()?;
     let RedriveCounts { done, answered, failed, gone, under_way, left, .. } = counts;

@@ -48,15 +48,14 @@ pub(crate) struct Content {
     /// The CloudEvent attributes, except for `id` and `specversion`.
     pub(crate) attributes: Vec<(String, String)>,
     pub(crate) payload: Option<Bytes>,
-    /// Set for one event of several. It follows the other fields, where earlier versions ignore it.
+    /// Set for one event of several. It is stored after the other fields, and only if it is set.
     #[serde(skip)]
     pub(crate) part: Option<Box<Part>>,
 }
 
 /// The format version of an encoded [`Content`].
 const VERSION: u8 = 1;
-/// The version of an event whose payload is stored separately. Earlier versions would run it as a tombstone, so they
-/// must not be able to read it.
+/// The version of an event whose payload is stored separately. With [`VERSION`], it would look like a tombstone.
 const SHARED_VERSION: u8 = 2;
 /// Ends an encoding that has a part.
 const PART_SUFFIX: &[u8] = b"\xffpt";
@@ -128,7 +127,7 @@ impl Message {
     /// most attributes, because a retry has another trace context or timestamp.
     ///
     /// A message with a name or an event type gets a different fingerprint version, so that a store does not compare
-    /// it with the [`content_fingerprint`](Self::content_fingerprint) that earlier releases stored for it.
+    /// it with the [`content_fingerprint`](Self::content_fingerprint) that an existing record can have for it.
     pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
         let content = self.content_fingerprint()?;
         let attributes = &self.content.attributes;

@@ -17,7 +17,7 @@ use crate::outcome::truncate_reason;
 use crate::store::queue::{Entry, History, QueueName};
 
 /// The `address` of a dead letter. Its `key` field holds an [`Envelope`], followed by the failed attempts if any are
-/// known, and then by the delivery's decoded JSON if it has any. Older versions ignore the bytes after the envelope.
+/// known, and then by the delivery's decoded JSON if it has any. A stored dead letter can end after the envelope.
 pub(super) const ADDRESS: &str = "einmal:letter";
 
 /// The reason of a dead letter that the broker or another program created.
@@ -129,8 +129,7 @@ impl StoredDeadLetter {
         Self { metadata, delivery: self.delivery.clone().with_headers(headers), failed_attempts: Vec::new() }
     }
 
-    /// Returns the entry of a broker's message that waits in the store. Earlier versions run it like a redriven dead
-    /// letter. If it `holds_key`, its order hash is [`key_order`].
+    /// Returns the entry of a broker's message that waits in the store. If it `holds_key`, its order hash is [`key_order`].
     pub(crate) fn waiting_entry(
         delivery: Delivery,
         key: &DedupKey,

@@ -75,8 +75,7 @@ impl TopicIds {
         let Some(metadata) = committed else { return recreated && !self.requires_committed_offset };
         match (self.id_in(metadata), self.current.get(topic)) {
             (Some(committed_id), Some(id)) => committed_id != id,
-            // An offset without a topic ID may have been committed by an older version of Einmal, which does not
-            // notice a recreated topic.
+            // An offset that was committed without a topic ID may belong to the topic before it was recreated.
             _ => recreated,
         }
     }

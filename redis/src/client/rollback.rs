@@ -1,8 +1,7 @@
 //! Detects a server that came back with older data: from a snapshot, a truncated log, or a replica that was behind.
 //!
 //! A server persists and replicates its writes in order. So if it has lost any write that it confirmed to this process,
-//! it has lost the last one. That record is read again when the server has changed. Nothing extra is written, so workers
-//! of earlier releases can share the store.
+//! it has lost the last one. That record is read again when the server has changed. Nothing extra is written.
 
 use std::collections::HashMap;
 use std::sync::Mutex;

@@ -116,7 +116,7 @@ async fn thousands_of_keys_are_woken_except_the_postponed(program: &Path) {
     assert_eq!(store.wake(&queue(), Wake::Keys((0..2200).collect())).await.unwrap(), 1100);
 }
 
-/// Rewrites a record as version 0.1.1 stores it.
+/// Rewrites a record to the stored form without a hint.
 async fn remove_hint(node: &Node, id: &str) {
     let record: Vec<u8> = node.run(redis::cmd("GET").arg(record_name(id))).await;
     node.run::<()>(redis::cmd("SET").arg(record_name(id)).arg(&record[..107])).await;

@@ -198,7 +198,7 @@ async fn crash_at_any_write_of_a_release_loses_and_repeats_nothing() {
             crashed.shutdown.cancel();
             assert_eq!(bug.rows(QUEUE, ListKind::Waiting).await.len(), entries, "write {write}");
             if !is_continued {
-                // The next worker then behaves like one of version 0.1.3, which does not read requests.
+                // The next worker then finds no request, as if it had expired.
                 let requests = bug.rows(REQUESTS, ListKind::Dead).await;
                 bug.disk
                     .queue()

@@ -152,7 +152,7 @@ fn erase_everywhere(kind: StoreKind) {
     worker.expect_exit(0, &format!("pause idle --without-workers --yes --why {ADDRESS}"));
     let stop = CancellationToken::new();
     let job_worker = worker.runtime.block_on(async {
-        // Version 0.1.2 wrote such entries.
+        // Existing audit logs can have such entries.
         let what = format!("1 dead letter with search text {ADDRESS:?}");
         let operator = Operator::new(Arc::clone(&store));
         operator.record(&Actor::new("bob", ""), "delete", what, None).await.unwrap();

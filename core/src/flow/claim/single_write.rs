@@ -74,8 +74,7 @@ pub enum InboxMode {
     /// Like `SingleWrite`, but a lane commits consecutive messages without waiting for the disk, and waits once before
     /// it settles them. Batches, unordered messages and handlers that send messages still wait at each commit.
     ///
-    /// Other readers can briefly see rows that a crash of the server would undo. Workers of version 0.1.1 or earlier
-    /// must not share the scope, because they acknowledge any outcome that they see.
+    /// Other readers can briefly see rows that a crash of the server would undo.
     ///
     /// This mode helps most where a commit takes a millisecond or more, as on cloud disks. It is refused at startup
     /// unless the store is PostgreSQL and the handler runs entirely in its transaction, without `recover` or

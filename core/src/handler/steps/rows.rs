@@ -14,8 +14,7 @@ const VERSION: u8 = 1;
 const GRACE: Duration = Duration::from_secs(24 * 3600);
 const HORIZON_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Ends what the store has for an unfinished step, once it has met an error that its message may have caused. Release
-/// 0.1.4 ignores these bytes.
+/// Ends what the store has for an unfinished step, once it has met an error that its message may have caused.
 pub(super) const SUSPECT: &[u8] = b"suspect";
 
 /// One try of a step. The store has it from before the transaction begins until the result is known.

@@ -23,7 +23,7 @@ impl FingerprintPolicy {
         Some(plain.refined_by(self.for_content(delivery, payload_id, Some(with_branches))?))
     }
 
-    /// Returns what release 0.1.3 stored for an event with union branches and wide numbers. Stores compare that with
+    /// Returns the older stored fingerprint of an event with union branches and wide numbers. Stores compare that with
     /// `current` only as far as the rounded numbers.
     pub(crate) fn older_for_event(
         &self,
@@ -68,8 +68,8 @@ impl FingerprintPolicy {
 }
 
 impl Fingerprint {
-    /// Takes the second half of the digest from `finer`. The flag `EXACT` is inverted, so that every store and release
-    /// compares the result with `self`, which release 0.1.3 stored, by the first half alone.
+    /// Takes the second half of the digest from `finer`. The flag `EXACT` is inverted, so that every store
+    /// compares the result with `self`, which existing records can have, by the first half alone.
     fn refined_by(mut self, finer: Self) -> Self {
         self.digest
             .iter_mut()

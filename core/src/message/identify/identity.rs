@@ -25,7 +25,7 @@ const CHOICES: &str = "if these messages have no ID, add `.id_from_content()` to
 pub(crate) struct Identity {
     pub(crate) key: DedupKey,
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// The fingerprint that earlier versions of Einmal stored for this content, if `fingerprint` uses a newer rule.
+    /// The fingerprint that an existing record can have for this content, if `fingerprint` uses a newer rule.
     /// It detects conflicts with records that those versions wrote.
     pub(crate) content: Option<Fingerprint>,
 }

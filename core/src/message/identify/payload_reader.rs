@@ -1,7 +1,7 @@
 //! Parses a JSON payload during ID extraction, and records why a payload had to be skipped.
 //!
-//! Versions up to 0.1.1 skipped a payload that they could not parse, and took the ID from the next source. Those IDs
-//! are in users' stores, so this behaviour remains unless [`Identify::strict_json`](super::Identify::strict_json) is
+//! A payload that can't be parsed is skipped, and the ID is taken from the next source. Such IDs are in users'
+//! stores, so this behaviour remains unless [`Identify::strict_json`](super::Identify::strict_json) is
 //! set. The reason for skipping is recorded for a warning.
 
 use serde::de::DeserializeOwned;

@@ -51,7 +51,7 @@ pub enum IdSource {
     /// twice has two positions. A recreated or mirrored topic reuses positions for new messages. Einmal recognizes
     /// those messages by their timestamps and keys, and reports them as conflicts.
     ///
-    /// Only the content is compared if the record has no timestamp, or if version 0.1.0 stored the outcome.
+    /// Only the content is compared if the record has no timestamp, or if the outcome was stored without one.
     Position,
     /// A user-defined function, which returns `None` if it finds no ID. It is called once per delivery.
     ///

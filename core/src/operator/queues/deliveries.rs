@@ -53,7 +53,7 @@ impl Operator {
     /// Asks relays to report their deliveries, so that [`entries`](Self::entries) shows outbox messages as running.
     ///
     /// As with [`workers`](Self::workers), the request lasts for 30 seconds, and the first call takes two seconds. It
-    /// does nothing for a read-only user, or if no relay holds `queue`. Relays of version 0.1.1 don't respond.
+    /// does nothing for a read-only user, or if no relay holds `queue`.
     ///
     /// # Examples
     ///
@@ -83,7 +83,7 @@ impl Operator {
     /// Returns the names of the destinations that are down, each with its last error.
     ///
     /// Relays report this only on request, so call [`watch_deliveries`](Self::watch_deliveries) or
-    /// [`workers`](Self::workers) first. Relays before version 0.1.3 report no outages.
+    /// [`workers`](Self::workers) first.
     ///
     /// # Errors
     /// When the store can't be read.

@@ -3,7 +3,7 @@
 //!
 //! No store call moves an entry, and an entry's ID can't wait twice. So the message is stored under a second ID as a
 //! *backup*, removed from its key, and stored again under its own ID. Then the backup is removed. Each of these is an
-//! ordinary entry that workers of earlier versions run too, and the claim makes the message run once.
+//! ordinary entry that any worker runs, and the claim makes the message run once.
 //!
 //! Invariant: A message that is being detached has an entry at every moment.
 //! Tested by `crash_at_any_write_of_a_release_loses_and_repeats_nothing`.

@@ -66,7 +66,7 @@ impl Operator {
             .collect())
     }
 
-    /// Returns the marks of the `sources` that every worker of `queue` denies reading. An older worker denies none.
+    /// Returns the marks of the `sources` that every worker of `queue` denies reading.
     pub(crate) async fn find_unsubscribed(
         &self,
         queue: &QueueName,

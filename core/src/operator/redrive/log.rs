@@ -101,7 +101,7 @@ impl LogWriter {
 impl Operator {
     /// Returns the known redrives of the message `key` and the failures that preceded them, oldest first.
     ///
-    /// Up to about 25,000 recently redriven messages are known. Workers of version 0.1.1 record none.
+    /// Up to about 25,000 recently redriven messages are known.
     ///
     /// # Errors
     /// When the store fails.

@@ -46,9 +46,9 @@ pub(crate) const METADATA_KEY: &[u8] = b"mstate";
 /// The key of the [horizon](super::periods).
 pub(crate) const HORIZON_KEY: &[u8] = b"mhorizon";
 /// The key of the [gaps](super::downtime). It looks like the sequence number of a tree with an impossible name, because
-/// every version exports and imports those unchanged.
+/// exports and imports copy those unchanged.
 pub(super) const GAPS_KEY: &[u8] = b"a\xffgaps";
-/// The prefix of the rows of [steps](super::steps). Earlier versions preserve them like [`GAPS_KEY`].
+/// The prefix of the rows of [steps](super::steps). They are copied like [`GAPS_KEY`].
 pub(super) const STEPS_PREFIX: &[u8] = b"a\xffs";
 
 /// The maximum size of one expiry list, in bytes. sled is slow to free larger values.

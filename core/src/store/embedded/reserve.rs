@@ -26,7 +26,7 @@ impl Reserve {
         self.is_held.load(Relaxed)
     }
 
-    /// Deletes a file that reserves nothing, such as a sparse copy or the file that 0.1.3 created on ZFS.
+    /// Deletes a file that reserves nothing, such as a sparse copy or a file that ZFS has compressed.
     pub(super) fn discard_if_sparse(&self) {
         if fs::metadata(&self.path).is_ok_and(|metadata| allocated_bytes(&metadata) < metadata.len()) {
             self.release();

@@ -1,7 +1,7 @@
 //! The health of the handlers that run while an HTTP client waits, and their reports to operators.
 //!
 //! An endpoint has no loop of its own, so the store's maintenance updates its health and writes its report. The reports
-//! have their own table, because released workers and commands take every row of `einmal:reports` for a worker.
+//! have their own table, because every row of `einmal:reports` stands for a worker.
 
 mod failures;
 

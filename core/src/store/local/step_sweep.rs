@@ -1,4 +1,4 @@
-//! Removes the steps that a crash, an older worker or an abandoned message has left behind. Also has the calls on steps
+//! Removes the steps that a crash or an abandoned message has left behind. Also has the calls on steps
 //! that the sweep shares with the operator's tools.
 //!
 //! Invariant: The sweep spares the steps of an open record or a stored dead letter.

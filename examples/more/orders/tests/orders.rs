@@ -21,14 +21,11 @@ use worker::{produced, program, until};
 
 const TEST: &str = "workers_that_are_killed_book_ship_and_notify_once_and_in_order";
 
-/// Returns a command for a program of the package `einmal-examples`. That package's `orders` program launches
-/// `einmal-orders`, so both are tested.
+/// Returns a command for a program of the package `einmal-examples`.
 fn example(name: &str) -> Command {
     let path = std::path::Path::new(env!("CARGO_BIN_EXE_einmal-orders")).with_file_name(name);
     assert!(path.is_file(), "{name} is not built: test with --workspace");
-    let mut command = program(path.to_str().unwrap());
-    command.env_remove("CARGO");
-    command
+    program(path.to_str().unwrap())
 }
 
 struct Shop {
@@ -51,7 +48,7 @@ impl Drop for WorkerProcess {
 
 impl Shop {
     fn orders(&self, command: &str) -> Command {
-        let mut orders = example("orders");
+        let mut orders = program(env!("CARGO_BIN_EXE_einmal-orders"));
         orders.args(["--database", &self.database, "--lease", "6s", command]);
         orders.args(["--brokers", &self.brokers, "--amqp", &self.amqp]);
         match command {

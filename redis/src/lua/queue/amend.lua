@@ -23,7 +23,7 @@ local function search(list, from, to)
   until #members < PAGE_LEN
 end
 
--- Version 0.1.1 stores no hint. But numbers follow the clock, so an entry's first number is the time of its
+-- A stored note can lack the hint. But numbers follow the clock, so an entry's first number is the time of its
 -- acceptance plus its position in that call.
 local function probe(accepted_at)
   for number = accepted_at, accepted_at + MAX_PROBES do

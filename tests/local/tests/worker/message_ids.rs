@@ -329,7 +329,7 @@ async fn different_record_at_a_known_position_is_a_conflict() {
             (0, "tick", Some(1), (1, 0, 0)),
             (0, "tick", Some(1), (1, 1, 0)),
             (0, "tick", Some(2), (1, 1, 1)),
-            // A worker of version 0.1.0 stored records without their timestamp.
+            // Existing records can lack their timestamp.
             (1, "tick", None, (2, 1, 1)),
             (1, "tick", Some(1), (2, 2, 1)),
             (1, "tock", Some(2), (2, 2, 2)),

@@ -26,7 +26,7 @@ impl<E: Engine> EmbeddedStore<E> {
     /// if the copy cannot be written.
     pub fn convert(config: &EmbeddedConfig<E>) -> Result<Option<Imported>, StoreError> {
         let base = &config.base;
-        // Every version takes this lock to open the store.
+        // Opening the store takes this lock too.
         let _lock = lock_directory(base)?;
         match read_metadata(&*super::open(config)?.0)? {
             MetadataLookup::Valid(StoreFormat::Compact, _) => return Ok(None),

@@ -1,6 +1,6 @@
 //! Detects that a scope finds the IDs of a source in another way than before, so that a resent message has a new ID.
 //!
-//! The rules have a table of their own, because released workers delete the rows of feeds that they read as equal.
+//! The rules have a table of their own, because workers delete the rows of feeds that they read as equal.
 
 use serde::{Deserialize, Serialize};
 

@@ -11,7 +11,7 @@ pub(super) type Hint = [u64; 3];
 pub(super) fn read(rows: &dyn Rows, id: EntryId) -> Result<Option<(Progress, Hint)>> {
     let Some(value) = rows.get(&layout::note_key(id))? else { return Ok(None) };
     let (progress, tail) = layout::split(&value)?;
-    // Version 0.1.2 reads and writes only the first two numbers.
+    // A stored hint can lack the order hash.
     let ([due, number], tail) = postcard::take_from_bytes::<[u64; 2]>(tail).unwrap_or_default();
     Ok(Some((progress, [due, number, postcard::from_bytes(tail).unwrap_or_default()])))
 }

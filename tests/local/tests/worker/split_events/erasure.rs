@@ -52,7 +52,7 @@ async fn erasure_is_complete_once_the_other_events_have_run() {
     assert_eq!(shop.originals().await, []);
 }
 
-/// Like those of 0.1.3, dead letters from a broker have only the whole message and the event's index.
+/// Dead letters from a broker have only the whole message and the event's index.
 #[tokio::test]
 async fn events_without_their_own_data_are_erased_only_by_id_or_on_request() {
     let (first, shop) = (Shop::new(REJECT), Shop::new(None));

@@ -20,7 +20,7 @@ impl QueueLists {
                 return Ok(Some((list, key, row)));
             }
         }
-        // An earlier version has stored or moved the entry.
+        // The stored hint is missing or outdated.
         for (list, parts) in [(BLOCKED, &[request.order][..]), (DELAYED, &[]), (READY, &[]), (BLOCKED, &[])] {
             let prefix = self.keys.key(list, parts);
             let mut after = Some(Bytes::new());

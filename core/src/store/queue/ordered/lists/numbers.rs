@@ -52,7 +52,7 @@ impl QueueLists {
         let numbers: Vec<_> = scanned.iter().map(|(key, _)| layout::number(key)).collect();
         if from <= end && (end > 0 || self.counters.dead.values().sum::<u64>() >= MAX_SCANNED as u64) {
             if end == 0 {
-                // An earlier version leaves an outdated bitmap behind.
+                // A store can have an outdated bitmap, whose end is not recorded.
                 for (block, _) in layout::all(rows, &self.keys.key(DEAD_BITMAP, &[]))? {
                     rows.set(self.keys.key(DEAD_BITMAP, &[layout::number(&block)]), None);
                 }
