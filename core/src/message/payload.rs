@@ -30,8 +30,7 @@ pub fn read<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> 
     read_rejecting_bom(without_mark(payload))
 }
 
-/// Parses JSON and fails on a byte order mark. Use this only for IDs and fingerprints that must match those of
-/// earlier versions.
+/// Parses JSON and fails on a byte order mark. Use this only for IDs and fingerprints that must match stored ones.
 pub(crate) fn read_rejecting_bom<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> serde_json::Result<T> {
     serde_json::from_slice(payload)
 }

@@ -129,7 +129,8 @@ impl StoredDeadLetter {
         Self { metadata, delivery: self.delivery.clone().with_headers(headers), failed_attempts: Vec::new() }
     }
 
-    /// Returns the entry of a broker's message that waits in the store. If it `holds_key`, its order hash is [`key_order`].
+    /// Returns the entry of a broker's message that waits in the store. If it `holds_key`, its order hash is
+    /// [`key_order`].
     pub(crate) fn waiting_entry(
         delivery: Delivery,
         key: &DedupKey,

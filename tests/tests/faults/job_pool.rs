@@ -1,7 +1,5 @@
 //! Tests of job workers that share a real PostgreSQL or Redis store.
 
-mod shard_only;
-
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,6 +14,7 @@ use einmal_services::redis::{Flavour, Server};
 use einmal_services::wait::{until, until_async};
 use einmal_services::{Service, address_or_skip};
 use einmal_test_support::hooks::Hooked;
+use einmal_test_support::shard_only::ShardOnly;
 use einmal_tests::running::WAIT_TIMEOUT;
 use einmal_tests::shared_store::LEASE;
 use tokio::sync::RwLock;
@@ -191,7 +190,7 @@ async fn jobs_run_once_while_a_shard_only_worker_joins_and_leaves(fixture: &Fixt
     let (closed, before) = (fixture.gate.write().await, fixture.runs().len());
     fixture.enqueue(100).await;
     until("a busy pool", WAIT_TIMEOUT, || fixture.runs().len() == before + 2 * SLOTS).await;
-    let shard_only: Store = Arc::new(Hooked(shard_only::ShardOnly(fixture.connect().await)));
+    let shard_only: Store = Arc::new(Hooked(ShardOnly(fixture.connect().await)));
     let old = fixture.start(2, &shard_only);
     until("a job on the shard-only worker", WAIT_TIMEOUT, || fixture.runs().contains(&2)).await;
     drop(closed);

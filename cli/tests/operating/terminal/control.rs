@@ -6,7 +6,7 @@ use std::time::Duration;
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{Actor, Operator};
 use einmal::worker::{CircuitBreaker, IssueKind};
-use einmal::{Context, DedupStore, Failure, Scope};
+use einmal::{Context, Failure, Scope};
 use serde_json::json;
 
 use super::{TestWorker, assert_contains};

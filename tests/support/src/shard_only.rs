@@ -1,5 +1,6 @@
 //! A store wrapper with only the required queue methods, so that its worker uses shards.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,12 +11,13 @@ use einmal::store::queue::{
     Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{DedupStore, StoreError};
-use einmal_test_support::hooks::Hooks;
+
+use crate::hooks::Hooks;
 
 type Result<T> = std::result::Result<T, StoreError>;
 
 #[derive(Debug)]
-pub(super) struct ShardOnly(pub(super) super::Store);
+pub struct ShardOnly(pub Arc<dyn DedupStore>);
 
 impl Hooks for ShardOnly {
     fn wrapped(&self) -> &dyn DedupStore {
