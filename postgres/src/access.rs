@@ -13,7 +13,7 @@ use crate::schema::probe;
 const READ_ONLY_REASON: &str = "SELECT CASE
     WHEN pg_is_in_recovery() THEN 'the server is a standby: connect to the primary'
     WHEN NOT has_table_privilege('@@records', 'INSERT, UPDATE, DELETE')
-        AND has_table_privilege(to_regclass('@@queue_dead'), 'INSERT, UPDATE, DELETE') IS NOT TRUE
+        AND NOT has_table_privilege('@@queue_dead', 'INSERT, UPDATE, DELETE')
         THEN format('the role %s lacks INSERT, UPDATE and DELETE on its tables: use a role that has them', current_user)
     WHEN current_setting('transaction_read_only') = 'on'
         THEN 'default_transaction_read_only is on: use a role and a server for which it is off'

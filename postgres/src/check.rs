@@ -95,7 +95,7 @@ async fn run(config: &PostgresConfig, report: &mut Report) -> Result<(), CallErr
     report.add("pooler", pooler::findings(connections, config).await)?;
     report.add("version", probe::server_version(connections).await.map(Some))?;
     report.add("durability", storage(connections, config).await)?;
-    report.add("permissions", privileges::findings(connections, config).await)?;
+    report.add("permissions", privileges::finding(connections, config).await.map(Some))?;
     report.add("schema", migrations::findings(connections, config).await)?;
     report.add("schema", objects::findings(connections, config).await)?;
     report.add("schema", hidden_tables::finding(connections, config).await)?;

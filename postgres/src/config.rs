@@ -18,8 +18,8 @@ use crate::tls::VerifiedTls;
 const MAX_NAME: usize = 32;
 /// Eight days of 1,000 messages a second are 691 million keys.
 const DEFAULT_MAX_KEYS: u64 = 2_000_000_000;
-/// The default up to version 0.1.2. A limit per scope from here on must keep working without counts per scope.
-const ORIGINAL_MAX_KEYS: u64 = 100_000_000;
+/// A limit per scope from here on limits the whole store instead, so it works on a schema without counts per scope.
+const LARGE_SCOPE: u64 = 100_000_000;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The configuration of a [`PostgresStore`](crate::PostgresStore). Create it with [`PostgresConfig::builder`].
@@ -229,7 +229,8 @@ impl PostgresConfigBuilder {
     /// 620 bytes including indexes, plus its result. In a single-write inbox, a record without a result takes 400.
     ///
     /// To enforce the limit exactly, the last 10,000 keys are allocated by one transaction at a time. Set the limit
-    /// well above the number of keys that you expect.
+    /// well above the number of keys that you expect. Within 500,000 keys of the limit, a single-write inbox logs a
+    /// warning and writes a claim before each outcome.
     pub const fn max_keys(mut self, keys: u64) -> Self {
         self.max_keys = Some(keys);
         self
@@ -239,7 +240,8 @@ impl PostgresConfigBuilder {
     ///
     /// A value below `max_keys` costs one more write per claim. It also requires one call of
     /// [`migrate`](crate::migrate) with this setting, which turns on counting per scope. Unless `max_keys` is set, a
-    /// value of 100 million or more limits the whole store instead.
+    /// value of 100 million or more limits the whole store instead. Once a schema counts per scope, a single-write inbox
+    /// writes a claim before each outcome.
     pub const fn max_keys_per_scope(mut self, keys: u64) -> Self {
         self.max_keys_per_scope = Some(keys);
         self
@@ -342,8 +344,7 @@ impl PostgresConfigBuilder {
             check_name("prefix", &self.names.prefix)?;
         }
         const MAX_KEYS: u64 = 1_000_000_000_000;
-        let large_scope =
-            self.max_keys_per_scope.filter(|keys| (ORIGINAL_MAX_KEYS..=MAX_KEYS).contains(keys));
+        let large_scope = self.max_keys_per_scope.filter(|keys| (LARGE_SCOPE..=MAX_KEYS).contains(keys));
         let keys = self.max_keys.or(large_scope).unwrap_or(DEFAULT_MAX_KEYS);
         let limits = StoreLimits {
             keys,

@@ -10,8 +10,7 @@ pub const COMMIT_LEVEL: &str =
 /// statement ends only when everything that it has read is durable.
 ///
 /// A commit waits for all earlier commits if it is synchronous and its transaction wrote WAL. Adding one to the key
-/// count and subtracting it again writes WAL, without locking a record or needing an additive step. The subquery runs
-/// at most once per statement.
+/// count and subtracting it again writes WAL, without locking a record. The subquery runs at most once per statement.
 pub(crate) fn flush_if_deferred(flags: &str) -> String {
     format!(
         "CASE WHEN {flags} & {DEFERRED} <> 0 THEN (SELECT concat(
@@ -22,9 +21,9 @@ pub(crate) fn flush_if_deferred(flags: &str) -> String {
 
 /// Wraps a `SELECT` that calls a function of the schema, and adds one column at the end of its rows.
 ///
-/// The schema's functions set the level to `on`, and cannot be changed, because the store must work on the schema of
-/// earlier versions. So the level is read before the call, which the lateral reference enforces, and is set again
-/// with each row that the call returns.
+/// The schema's functions set the level to `on`, and cannot be changed, because they are part of schema version 1. So
+/// the level is read before the call, which the lateral reference enforces, and is set again with each row that the
+/// call returns.
 pub(crate) fn preserve_commit_level(select: &str) -> String {
     format!(
         "SELECT called.*, set_config('synchronous_commit', wanted.level, true) FROM (SELECT {COMMIT_LEVEL} OFFSET 0) wanted (level),

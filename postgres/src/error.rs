@@ -47,6 +47,19 @@ impl CallError {
             || error.is_some_and(|error| error.parsed_severity() == Some(Severity::Error))
     }
 
+    /// Returns whether the role lacks a privilege.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.source.as_ref().and_then(tokio_postgres::Error::code) == Some(&SqlState::INSUFFICIENT_PRIVILEGE)
+    }
+
+    /// Appends `remedy` to the message if the role lacks a privilege.
+    pub(crate) fn with_remedy_if_denied(self, remedy: &str) -> Self {
+        if !self.is_denied() {
+            return self;
+        }
+        Self::new(StoreErrorKind::Misuse, self.cause, format!("{}; {remedy}", self.error))
+    }
+
     /// Returns whether the TLS settings don't match the server's, so that retrying alone can't help.
     pub(crate) fn is_tls_mismatch(&self) -> bool {
         tls_remedy(&self.error.to_string()).is_some()
@@ -98,16 +111,6 @@ fn sqlstate_class(state: &str) -> SqlStateClass {
 
 /// Classifies an error from one of the store's own calls.
 pub(crate) fn classify(error: tokio_postgres::Error) -> CallError {
-    if error.as_db_error().and_then(|db| db.routine()) == Some("CheckCmdReplicaIdentity") {
-        let message = format!(
-            "{}; call `einmal_postgres::migrate` as the owner of the tables, or run the SQL of `additive_migrations`",
-            describe(&error)
-        );
-        return CallError {
-            source: Some(error),
-            ..CallError::new(StoreErrorKind::Unavailable, Cause::Refused, message)
-        };
-    }
     let (kind, cause) = match error.as_db_error().map(|db| sqlstate_class(db.code().code())) {
         Some(SqlStateClass::Contended) => (StoreErrorKind::Unavailable, Cause::Contended),
         Some(SqlStateClass::Timeout) => (StoreErrorKind::Unavailable, Cause::Refused),

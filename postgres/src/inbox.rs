@@ -51,7 +51,7 @@ use crate::durability::preserve_commit_level;
 use crate::error::is_contended;
 use crate::handler_error::with_role_remedy;
 use crate::isolation::postponed::Postponed;
-use crate::queue::{PoolCheck, remedy, remedy_after_handler};
+use crate::queue::{GRANT_REMEDY, PoolCheck};
 use crate::schema::QUEUE_VERSION;
 use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
 use crate::single_write::arguments::LockArguments;
@@ -312,11 +312,15 @@ impl<P: TxPool> Inbox<P> {
         let (mut tx, _) = self.begin_with("SELECT".to_owned(), Vec::new()).await?;
         let check = self.store.inner.names.render(&format!("SELECT 1 FROM @@queue_check({QUEUE_VERSION})"));
         let checked = P::execute(&mut tx, &check, &[]).await;
-        checked.map(drop).map_err(|error| self.queue_error(&error, remedy))
+        checked.map(drop).map_err(|error| match explain::<P>(&error) {
+            ref error @ ClientError::Server { ref state, .. } if state == "42501" => {
+                StoreError::new(StoreErrorKind::Misuse, format!("{error}; {GRANT_REMEDY}"))
+            }
+            error => self.error(None, &error),
+        })
     }
 
-    /// Runs a statement on the queue's tables after a handler, and adds the fix to errors about missing tables or
-    /// privileges.
+    /// Runs a statement on the queue's tables after a handler, which may have switched to another role.
     async fn execute_queue_statement(
         &self,
         tx: &mut P::Tx,
@@ -324,15 +328,7 @@ impl<P: TxPool> Inbox<P> {
         params: &[String],
     ) -> Result<u64, StoreError> {
         let executed = P::execute(tx, sql, params).await;
-        executed.map_err(|error| with_role_remedy(self.queue_error(&error, remedy_after_handler)))
-    }
-
-    fn queue_error(&self, error: &P::Error, remedy: fn(&str) -> Option<&'static str>) -> StoreError {
-        let error = explain::<P>(error);
-        match if let ClientError::Server { state, .. } = &error { remedy(state) } else { None } {
-            Some(remedy) => StoreError::new(StoreErrorKind::Misuse, format!("{error}; {remedy}")),
-            None => self.error(None, &error),
-        }
+        executed.map_err(|error| with_role_remedy(self.error(None, &explain::<P>(&error))))
     }
 
     /// Runs `sql`, and commits if it selects a row for each of `requests`, or one row if there are none.

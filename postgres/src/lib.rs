@@ -3,7 +3,7 @@
 //!
 //! # One store for many workers
 //! A [`PostgresStore`] can be used wherever Einmal takes a store. Call [`migrate`] once beforehand, or have an
-//! administrator run the SQL from [`migrations`].
+//! administrator run the SQL from [`migrations`], [`queue_migrations`] and [`additive_migrations`].
 //!
 //! ```no_run
 //! use einmal::{Context, Delivery, Failure, Idempotent, Position, Scope, Settings};
@@ -59,8 +59,8 @@
 //!
 //! # The queue
 //! Messages that handlers [send](einmal::outbox) wait in tables in the same schema, where [relays](einmal::relay) in
-//! any process can take them. [`migrate`] also creates these tables, and [`queue_migrations`] returns their SQL. A
-//! program that only produces messages adds them to its own transaction with [`PostgresStore::push_in`].
+//! any process can take them. A program that only produces messages adds them to its own transaction with
+//! [`PostgresStore::push_in`].
 //!
 //! Each destination has 16 shards, by ordering key, so more than 16 relays add no throughput. A relay on a clone of
 //! the sender's store is woken immediately. Other relays poll every 5 ms under load, and once a second when idle.

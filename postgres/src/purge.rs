@@ -3,7 +3,6 @@
 //! The front of that index holds an entry for every record that was deleted since the last vacuum. During a long
 //! transaction, the server even reads their rows. A purge that always started there would get ever slower.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -28,11 +27,7 @@ const SLOW_CALL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Purger {
-    /// The statement for a schema without the additive step.
-    from_front: String,
-    from_cursor: String,
-    check_step: String,
-    has_step: AtomicBool,
+    statement: String,
     cursor: Mutex<Cursor>,
 }
 
@@ -66,10 +61,7 @@ impl Cursor {
 impl Purger {
     pub(crate) fn new(names: &Names) -> Self {
         Self {
-            from_front: names.render("SELECT * FROM @@purge($1)"),
-            from_cursor: names.render(&format!("SELECT * FROM @@purge_from($1, $2, {GRACE})")),
-            check_step: names.render("SELECT has_function_privilege(to_regproc('@@purge_from'), 'EXECUTE')"),
-            has_step: AtomicBool::new(false),
+            statement: names.render(&format!("SELECT * FROM @@purge_from($1, $2, {GRACE})")),
             cursor: Mutex::default(),
         }
     }
@@ -79,17 +71,6 @@ impl Purger {
     }
 
     pub(crate) async fn purge(&self, connections: &Connections, limit: i32) -> Result<Purged, CallError> {
-        // An administrator may apply the step while workers run.
-        let has_step = self.has_step.load(Relaxed) || connections.value(&self.check_step).await?;
-        if !has_step {
-            return Ok(purged(&connections.query(&self.from_front, &[(&limit, Type::INT4)]).await?));
-        }
-        let result = self.purge_from_cursor(connections, limit).await;
-        self.has_step.store(result.is_ok(), Relaxed);
-        result
-    }
-
-    async fn purge_from_cursor(&self, connections: &Connections, limit: i32) -> Result<Purged, CallError> {
         // Concurrent calls work on copies. Each copy is valid, so it does not matter which is stored last.
         let mut cursor = *self.cursor();
         let began = Instant::now();
@@ -107,7 +88,7 @@ impl Purger {
             }
         });
         let params: [Param<'_>; 2] = [(&limit, Type::INT4), (&cursor.start, Type::INT8)];
-        let rows = connections.query(&self.from_cursor, &params).await?;
+        let rows = connections.query(&self.statement, &params).await?;
         ScopeGuard::into_inner(on_failure);
         if cursor.is_rescan {
             cursor.postpone_rescan(began.elapsed());

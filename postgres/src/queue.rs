@@ -8,7 +8,7 @@ mod delay;
 mod erase;
 mod finish;
 mod hand_over;
-pub(crate) mod in_order;
+mod in_order;
 mod pooled;
 mod rows;
 pub(crate) mod settle;
@@ -44,7 +44,7 @@ use crate::store::{PostgresStore, unexpected_response};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
-/// The queue statistics. The released function `queue_look` does not know about the members of pools.
+/// The queue statistics. The function `queue_look` does not know about the members of pools.
 const STATS: &str = "SELECT l.waiting, l.bytes, l.oldest, l.reasons, l.letters, l.dead_bytes, l.name,
         l.is_held OR chr(1) || l.name = ANY (ARRAY(SELECT h.queue FROM @@queue_holders h WHERE h.until > @@now()))
     FROM @@queue_look($1) l";
@@ -57,7 +57,7 @@ const STATS_READ_ONLY: &str =
     WHERE s.waiting > 0 OR cardinality(s.reasons) > 0";
 
 /// Makes the statistics of a queue that nobody holds count the delayed entries that are overdue by a minute, which the
-/// released functions don't. The array keeps the planner's estimate low, so that no poll is compiled by the JIT.
+/// schema's functions don't. The array keeps the planner's estimate low, so that no poll is compiled by the JIT.
 fn with_overdue(stats: &str) -> String {
     format!(
         "WITH l (waiting, bytes, oldest, reasons, letters, dead_bytes, name, is_held) AS ({stats})
@@ -78,10 +78,10 @@ pub(crate) struct Statements {
     pub(crate) attach: attach::Statements,
     settle: settle::Statements,
     pooled: pooled::Statements,
-    amend: amend::Statements,
     by_number: by_number::Statements,
     in_order: in_order::Statements,
     accept: String,
+    amend: String,
     hand_over: String,
     end_delay: String,
     hold: String,
@@ -100,7 +100,7 @@ pub(crate) struct Statements {
 }
 
 impl Statements {
-    pub(crate) fn new(names: &Names, allow_read_only: bool, has_in_order: bool) -> Self {
+    pub(crate) fn new(names: &Names, allow_read_only: bool) -> Self {
         let call = |function: &str, params: usize| {
             names.render(&format!("SELECT * FROM @@queue_{function}({})", placeholders(1, params)))
         };
@@ -109,10 +109,10 @@ impl Statements {
             attach: attach::Statements::new(names),
             settle: settle::Statements::new(names),
             pooled: pooled::Statements::new(names),
-            amend: amend::Statements::new(names, has_in_order),
             by_number: by_number::Statements::new(names),
-            in_order: in_order::Statements::new(names, has_in_order),
+            in_order: in_order::Statements::new(names),
             accept: accept::statement(names),
+            amend: amend::statement(names),
             hand_over: write("hand_over", 15),
             end_delay: delay::statement(names),
             hold: write("hold", 4) + " ORDER BY place",
@@ -135,41 +135,14 @@ fn placeholders(first: usize, last: usize) -> String {
     (first..=last).map(|n| format!("${n}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the suggested fix for an SQLSTATE that a queue statement failed with.
-pub(crate) fn remedy(state: &str) -> Option<&'static str> {
-    match state {
-        // Undefined table, function or schema.
-        "42P01" | "42883" | "3F000" => Some(
-            "the queue's tables are missing: call `einmal_postgres::migrate`, or run the SQL of `queue_migrations`",
-        ),
-        // Insufficient privilege.
-        "42501" => Some(
-            "for the queue, GRANT the role SELECT, INSERT, UPDATE and DELETE on the tables `queue_…`, and USAGE on their \
-             schema and sequence",
-        ),
-        _ => None,
-    }
-}
+/// The fix for a queue statement that lacks a privilege. It must not be given for a statement in a handler's
+/// transaction, because the handler may have switched to a tenant's role, which could then read every tenant's payloads.
+pub(crate) const GRANT_REMEDY: &str = "for the queue, GRANT the role SELECT, INSERT, UPDATE and DELETE on the tables \
+    `queue_…`, USAGE on their schema and sequence, and EXECUTE on the schema's functions";
 
-/// Like [`remedy`], for a statement in a handler's transaction. It never advises a grant, because the handler may have
-/// switched to a tenant's role, which could then read every tenant's payloads.
-pub(crate) fn remedy_after_handler(state: &str) -> Option<&'static str> {
-    remedy(state).filter(|_| state != "42501")
-}
-
-/// Appends the error's [`remedy`], if it has one.
+/// Appends [`GRANT_REMEDY`] if the role lacks a privilege.
 pub(crate) fn with_remedy(failure: CallError) -> CallError {
-    append_remedy(failure, remedy)
-}
-
-/// Appends the fix that `remedy` has for the error's SQLSTATE, if any.
-pub(crate) fn append_remedy(failure: CallError, remedy: fn(&str) -> Option<&'static str>) -> CallError {
-    match failure.source.as_ref().and_then(|source| remedy(source.code()?.code())) {
-        Some(remedy) => {
-            CallError::new(StoreErrorKind::Misuse, failure.cause, format!("{}; {remedy}", failure.error))
-        }
-        None => failure,
-    }
+    failure.with_remedy_if_denied(GRANT_REMEDY)
 }
 
 /// Checks that the pool of an [`Inbox`](crate::Inbox) can write to the queue, until the check passes once. Without
@@ -242,8 +215,8 @@ impl PostgresStore {
     /// ```
     ///
     /// # Errors
-    /// Fails if the queue's tables or the privileges on them are missing, or if the server fails. Roll the
-    /// transaction back in that case.
+    /// Fails if the role lacks privileges on the queue's tables, or if the server fails. Roll the transaction back in
+    /// that case.
     pub async fn push_in(&self, transaction: &Transaction<'_>, entries: Vec<Entry>) -> Result<()> {
         if entries.is_empty() {
             return Ok(());
@@ -394,19 +367,12 @@ impl QueueStore for PostgresStore {
 
     async fn look(&self) -> Result<Vec<Counts>> {
         let Statements { stats, stats_read_only, .. } = &self.inner.queue;
-        let is_denied = |failure: &CallError| {
-            failure
-                .source
-                .as_ref()
-                .and_then(|source| source.code())
-                .is_some_and(|state| state.code() == "42501")
-        };
         let rows = match (
             self.inner.connections.query(stats, &[(&QUEUE_VERSION, Type::INT4)]).await,
             stats_read_only,
         ) {
             // The function has already checked the schema version, because it does that before the privileges.
-            (Err(failure), Some(stats)) if is_denied(&failure) => self.query_queue(stats, &[]).await?,
+            (Err(failure), Some(stats)) if failure.is_denied() => self.query_queue(stats, &[]).await?,
             (rows, _) => rows.map_err(|failure| with_remedy(failure).error)?,
         };
         let sequences = self.inner.connections.sequences.as_ref().filter(|_| stats_read_only.is_none());
@@ -480,7 +446,7 @@ impl QueueStore for PostgresStore {
     }
 
     fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        in_order::if_usable(self)
+        Some(self)
     }
 
     async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
@@ -492,6 +458,6 @@ impl QueueStore for PostgresStore {
     }
 
     async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
-        amend::amend(self, &request).await
+        amend::amend(self, &request).await.map(Some)
     }
 }

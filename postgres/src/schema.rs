@@ -1,23 +1,27 @@
 //! Schema migrations.
 
 pub(crate) mod additive;
+mod busy_table;
 pub(crate) mod fill_factor;
 pub(crate) mod probe;
 
-use einmal::__private::log_early;
 use einmal::StoreError;
 use einmal::store::queue::MAX_RUN;
-use tokio_postgres::IsolationLevel;
 use tokio_postgres::types::Type;
+use tokio_postgres::{Client, IsolationLevel, Transaction};
 
 use crate::config::PostgresConfig;
 use crate::error::{CallError, classify};
 use crate::pool::Connections;
 
-/// Serializes migrations. The timeout is off, because a step may scan a large table while other processes wait for
-/// it.
-const MIGRATION_LOCK: &str =
-    "SET LOCAL statement_timeout = 0; SELECT pg_advisory_xact_lock(hashtext('einmal migrations'))";
+/// The key of the advisory lock that serializes migrations.
+const MIGRATION_LOCK: &str = "hashtext('einmal migrations')";
+/// A step may scan a large table while other processes wait for the migration lock.
+const NO_TIMEOUTS: &str = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0";
+
+/// The fix for a schema that lacks migrations.
+const MIGRATE: &str = "call `einmal_postgres::migrate` as the owner of the tables, or have an administrator \
+    run the SQL that is still missing from `migrations`, `queue_migrations` and `additive_migrations`, in that order";
 
 /// One versioned step of the schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,8 +34,8 @@ pub struct Migration {
     pub sql: String,
 }
 
-/// The migrations of the records' tables. They never change, because workers of earlier releases refuse any other
-/// schema version. Put new changes into [`additive`].
+/// The migrations of the records' tables. They never change, because running workers refuse any other schema
+/// version. Put new changes into [`additive`].
 const MIGRATIONS: &[&[&str]] = &[&[
     include_str!("sql/1_tables.sql"),
     include_str!("sql/2_claim.sql"),
@@ -58,8 +62,9 @@ fn with_queue_settings(sql: &str) -> String {
     sql.replace("@PLANS", PLANS).replace("@VACUUM", VACUUM).replace("@RUN", &MAX_RUN.to_string())
 }
 
-/// Returns all schema migrations, with the schema and prefix from `config`, for a database whose tables are managed
-/// by its administrators. The schema itself must already exist.
+/// Returns the migrations of the records' tables, with the schema and prefix from `config`, for a database whose tables
+/// are managed by its administrators. The schema itself must already exist. Run [`queue_migrations`] and
+/// [`additive_migrations`](crate::additive_migrations) afterwards, because a store needs all three.
 ///
 /// The store's role then needs `USAGE` on the schema, `SELECT`, `INSERT`, `UPDATE` and `DELETE` on its tables, and
 /// `SELECT`, `USAGE` and `UPDATE` on its sequences.
@@ -70,7 +75,7 @@ pub fn migrations(config: &PostgresConfig) -> Vec<Migration> {
 }
 
 /// Returns the migrations of the queue's tables, which are versioned separately. Run them after [`migrations`], and
-/// grant the same privileges. A store without messages to send or steps to record works without them.
+/// grant the same privileges.
 ///
 /// | table | contents |
 /// |---|---|
@@ -88,20 +93,22 @@ pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
     (1..).zip(QUEUE_MIGRATIONS.map(sql)).map(|(version, sql)| Migration { version, sql }).collect()
 }
 
+/// Returns the text of all migrations, from which the checks take the names of the store's objects.
+pub(crate) fn all_sql(config: &PostgresConfig) -> String {
+    let versioned = migrations(config).into_iter().chain(queue_migrations(config)).map(|step| step.sql);
+    versioned.chain(additive::additive_migrations(config).into_iter().map(|step| step.sql)).collect()
+}
+
 /// Creates or updates the schema, including the queue. Several processes may call this concurrently.
 ///
 /// The first call with a [`max_keys_per_scope`](crate::PostgresConfigBuilder::max_keys_per_scope) below `max_keys`
 /// counts the existing records per scope. All other calls to the store wait until that count is done.
 ///
-/// If the role lacks `CREATE` on a schema that is otherwise up to date, the queue's migrations are skipped with a
-/// warning, because a program that sends no messages needs no queue. The [additive steps](crate::additive_migrations)
-/// come last. They are also skipped with a warning if the role doesn't own the tables, or if another session keeps a
-/// table locked.
+/// On a schema that is up to date, any role of the store may call this. Otherwise the role must own the tables.
 ///
-/// The `queue_*` tables hold the outbox, jobs, dead letters and the results of steps. A store can connect without them,
-/// but a worker with an outbox then starts no handler and reports what is missing. Durable retries and ordered jobs
-/// also need the additive step `queue_in_order`. Workers look for it when they start, and log a warning if it is
-/// missing.
+/// If other transactions hold a table that an [additive step](crate::additive_migrations) must lock, as `pg_dump` does,
+/// this waits until they have ended, without a time limit, and logs the table and their process IDs. Running workers
+/// continue meanwhile, because each request for the lock is withdrawn after at most a second.
 ///
 /// Avoid naming your role `einmal`. The default `search_path` starts with `"$user"`, so your own tables would be
 /// created in Einmal's schema. If that has happened, run `ALTER ROLE einmal SET search_path = public` and move them
@@ -111,17 +118,28 @@ pub fn queue_migrations(config: &PostgresConfig) -> Vec<Migration> {
 /// Fails if the server is unreachable or refuses the changes, or if records must be counted while a `VACUUM` holds
 /// their table for more than three seconds. No step is ever partly applied.
 pub async fn migrate(config: &PostgresConfig) -> Result<(), StoreError> {
-    apply_migrations(config).await.map_err(|failure| failure.error)
+    apply_migrations(config).await.map_err(|failure| failure.with_remedy_if_denied(MIGRATE).error)
 }
 
-async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
+/// Begins a transaction that holds the migration lock.
+async fn begin_migration(client: &mut Client) -> Result<Transaction<'_>, tokio_postgres::Error> {
+    // Each statement must see what others committed before it.
+    let transaction =
+        client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).start().await?;
+    transaction.batch_execute(NO_TIMEOUTS).await?;
+    let try_lock = format!("SELECT WHERE pg_try_advisory_xact_lock({MIGRATION_LOCK})");
+    if transaction.query_typed(&try_lock, &[]).await?.is_empty() {
+        tracing::info!("a migration waits for that of another process");
+        transaction.batch_execute(&format!("SELECT pg_advisory_xact_lock({MIGRATION_LOCK})")).await?;
+    }
+    Ok(transaction)
+}
+
+pub(crate) async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
     let connections = Connections::new(config)?;
     let mut client = connections.for_handler().await?;
-    // Each statement must see what others committed before it.
-    let transaction = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted);
-    let transaction = transaction.start().await.map_err(classify)?;
+    let transaction = begin_migration(&mut client).await.map_err(classify)?;
     let run = async |sql: &str| transaction.batch_execute(sql).await.map_err(classify);
-    run(MIGRATION_LOCK).await?;
     let schema = &config.names.schema;
     // Check first, because a role that may not create schemas may still create tables in an existing one.
     let exists = transaction
@@ -131,9 +149,6 @@ async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
     if exists.is_empty() {
         run(&format!("CREATE SCHEMA \"{schema}\"")).await?;
     }
-    let may_create = "SELECT WHERE has_schema_privilege($1, 'CREATE')";
-    let may_create =
-        !transaction.query_typed(may_create, &[(schema, Type::TEXT)]).await.map_err(classify)?.is_empty();
     for (table, steps) in [("meta", migrations(config)), ("queue_meta", queue_migrations(config))] {
         let meta = config.names.render(&format!("@@{table}"));
         let exists =
@@ -148,13 +163,6 @@ async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
             row.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0)
         };
         for step in steps.iter().filter(|step| step.version > applied_version) {
-            if table == "queue_meta" && !may_create {
-                log_early!(
-                    WARN, schema = schema;
-                    "this role may not create the queue's tables: to send messages, have an administrator run the SQL of `queue_migrations`"
-                );
-                break;
-            }
             run(&step.sql).await?;
             tracing::info!(schema, table, version = step.version, "the schema was migrated");
         }
@@ -165,7 +173,10 @@ async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
     // update needs the replica identity that an additive step sets.
     if config.limits.counts_scopes() {
         let recount = config.names.render("SELECT @@recount(true) FROM @@meta m WHERE NOT m.by_scope");
-        let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {MIGRATION_LOCK}; {recount}; COMMIT");
+        let sql = format!(
+            "BEGIN ISOLATION LEVEL READ COMMITTED; {NO_TIMEOUTS}; SELECT pg_advisory_xact_lock({MIGRATION_LOCK}); \
+             {recount}; COMMIT"
+        );
         client.batch_execute(&sql).await.map_err(classify)?;
     }
     Ok(())

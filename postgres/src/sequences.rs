@@ -196,7 +196,7 @@ impl Sequences {
         let mut unrepaired = Vec::new();
         let mut is_suspect = false;
         for Sequence { name, tables, target, lock } in SEQUENCES {
-            // A store that sends nothing may have no queue, or no privileges on it.
+            // The role of a store that sends nothing may have no privileges on the queue.
             let mut readable =
                 format!("SELECT 1 WHERE has_sequence_privilege(to_regclass('@@{name}'), 'USAGE, SELECT')");
             readable.extend(

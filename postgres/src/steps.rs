@@ -101,8 +101,7 @@ impl StepCalls {
             writes: GroupCommit::new(max_in_flight),
             has_access: AtomicBool::new(false),
             check_access: render(&format!(
-                "SELECT bool_and(has_table_privilege(to_regclass('@@queue_notes'), p)) IS TRUE
-                FROM unnest('{privileges}'::text[]) p"
+                "SELECT bool_and(has_table_privilege('@@queue_notes', p)) FROM unnest('{privileges}'::text[]) p"
             )),
             read: render(READ),
             list: render(LIST),
@@ -114,7 +113,7 @@ impl StepCalls {
 }
 
 impl PostgresStore {
-    /// Returns whether the table exists and this role may use it. An administrator can fix either while workers run.
+    /// Returns whether this role may use the table. An administrator can grant that while workers run.
     async fn has_step_access(&self) -> Result<bool, StoreError> {
         let StoreInner { steps, connections, .. } = &*self.inner;
         let has_access = steps.has_access.load(Relaxed)
@@ -131,9 +130,8 @@ impl StepStore for PostgresStore {
         // A handler reads before its first effect, so a role that can't write must fail here.
         if !self.has_step_access().await? {
             let problem = self.inner.names.render(
-                "steps need the table @@queue_notes, which is missing or which this role may not use: call \
-                 `einmal_postgres::migrate` or run the SQL of `queue_migrations`, and GRANT this role SELECT, \
-                 INSERT, UPDATE and DELETE on it",
+                "steps need the table @@queue_notes, which this role may not use: GRANT it SELECT, INSERT, UPDATE \
+                 and DELETE on the table",
             );
             return Err(StoreError::new(StoreErrorKind::Misuse, problem).with_key(key));
         }

@@ -263,14 +263,13 @@ async fn log_startup_findings(connections: &Connections, config: &PostgresConfig
 }
 
 impl PostgresStore {
-    /// Connects, and checks that the schema exists and has the right version.
+    /// Connects, and checks that the schema has the right version and all migrations.
     ///
-    /// This does not change the schema: see [`migrate`](crate::migrate). The queue's tables are required only when
-    /// the queue is used. A sequence that is behind its tables, as after a switch by logical replication, is
-    /// advanced.
+    /// This does not change the schema: see [`migrate`](crate::migrate). A sequence that is behind its tables, as after
+    /// a switch by logical replication, is advanced.
     ///
     /// # Errors
-    /// Fails if the server is unreachable, or if the schema is missing, too old or too new.
+    /// Fails if the server is unreachable, or if the schema is missing, lacks a migration or is too new.
     pub async fn connect(config: PostgresConfig) -> Result<Self, StoreError> {
         let mut connections = Box::pin(access::connect(&config)).await.map_err(|failure| failure.error)?;
         let local = LocalState::default();
@@ -286,7 +285,6 @@ impl PostgresStore {
             Box::pin(log_startup_findings(&connections, &config)).await;
             monitor.check(&connections).await;
         }
-        let has_in_order = queue::in_order::is_usable(&connections, &config).await?;
         let single_key = !connections.pooler;
         // Claims and writes may each use half of the connections, so that neither can starve the other.
         let calls = config.store_connections.div_ceil(2);
@@ -305,7 +303,7 @@ impl PostgresStore {
             lookups: Lookups::new(&config.names, calls),
             settles: GroupCommit::new(calls),
             writes_with_changes: GroupCommit::new(calls),
-            queue: queue::Statements::new(&config.names, config.allow_read_only, has_in_order),
+            queue: queue::Statements::new(&config.names, config.allow_read_only),
             steps: StepCalls::new(&config, calls),
             list_sql: list::Statements::new(&config.names),
             purger: Purger::new(&config.names),
@@ -328,7 +326,7 @@ impl PostgresStore {
     /// # Errors
     /// Fails if the server is unreachable, or if the schema is not usable and can't be migrated.
     pub async fn migrate_and_connect(config: PostgresConfig) -> Result<Self, StoreError> {
-        match schema::migrate(&config).await {
+        match schema::apply_migrations(&config).await.map_err(|failure| failure.error) {
             Ok(()) => Self::connect(config).await,
             Err(error) if error.is_retryable() => Err(error),
             Err(not_migrated) => {

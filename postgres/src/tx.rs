@@ -42,7 +42,6 @@ use crate::isolation::Isolation;
 use crate::isolation::lock::begin_with_locks;
 use crate::isolation::postponed::Postponed;
 use crate::queue::attach::AttachArguments;
-use crate::queue::{append_remedy, remedy_after_handler};
 use crate::session::PooledSession;
 use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
 use crate::silence::spawn_cleanup;
@@ -306,9 +305,7 @@ impl PostgresTx {
             params.push((&token, Type::BYTEA));
             sql = format!("{sql}, {}", assert_outcome_not_rolled_back(&self.store.names, index)).into();
         }
-        Box::pin(self.store.connections.send_then(&self.client, &sql, &params, then))
-            .await
-            .map_err(|failure| append_remedy(failure, remedy_after_handler))?
+        Box::pin(self.store.connections.send_then(&self.client, &sql, &params, then)).await?
     }
 
     /// Finishes the transaction. Returns `false` if it was rolled back because of a conflict with another

@@ -17,11 +17,7 @@ pub(super) fn check(operator: &Operator) -> Option<Finding> {
     } else if !operator.has_ordered_queue() {
         let found = "durable retries are off, because the store has no ordered queue, so a failing message can \
                      delay others, and a long outage can dead-letter good messages";
-        Some(Finding::unchecked(
-            CHECK,
-            found,
-            "on PostgreSQL, run the migrations; on a Redis Cluster, use `Placement::OneNode`",
-        ))
+        Some(Finding::unchecked(CHECK, found, "on a Redis Cluster, use `Placement::OneNode`"))
     } else if store.durable && store.durable_in_failover {
         Some(Finding::passed(
             CHECK,

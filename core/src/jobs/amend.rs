@@ -54,8 +54,7 @@ impl Jobs {
     /// # Errors
     /// When the ID is invalid, the delay exceeds ten years, or the store fails or does not support rescheduling.
     pub async fn reschedule(&self, id: &str, delay: Duration) -> Result<bool, JobError> {
-        const UNSUPPORTED: &str =
-            "the store can't reschedule jobs: run its migrations, or implement `QueueStore::amend` for it";
+        const UNSUPPORTED: &str = "the store can't reschedule jobs: implement `QueueStore::amend` for it";
         let amendment = Amendment::Reschedule { delay: job::check_delay(delay)? };
         if is_suppressed() {
             return Ok(true);

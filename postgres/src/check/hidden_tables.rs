@@ -10,7 +10,7 @@ use super::objects::created_objects;
 use crate::config::PostgresConfig;
 use crate::error::CallError;
 use crate::pool::Connections;
-use crate::{additive_migrations, migrations, queue_migrations};
+use crate::schema::all_sql;
 
 /// The maximum number of tables that the warning names.
 const MAX_NAMED: usize = 5;
@@ -33,7 +33,7 @@ pub(crate) async fn finding(
 ) -> Result<Option<Finding>, CallError> {
     let schema = &config.names.schema;
     let rows = connections.query(TWINS, &[(schema, Type::TEXT)]).await?;
-    let own_objects = own_objects(config);
+    let own_objects = created_objects(&all_sql(config), schema);
     let hidden: Vec<String> = rows
         .iter()
         .filter(|row| row.try_get(0).is_ok_and(|twin| !own_objects.contains(&twin)))
@@ -57,10 +57,4 @@ pub(crate) async fn finding(
              ROLE \"{schema}\" SET search_path = public`"
         ),
     )))
-}
-
-fn own_objects(config: &PostgresConfig) -> Vec<String> {
-    let required = migrations(config).into_iter().chain(queue_migrations(config)).map(|step| step.sql);
-    let additive = additive_migrations(config).into_iter().map(|step| step.sql);
-    created_objects(&required.chain(additive).collect::<String>(), &config.names.schema)
 }

@@ -5,7 +5,7 @@ use einmal::check::Finding;
 use crate::config::{Names, PostgresConfig};
 use crate::error::CallError;
 use crate::pool::Connections;
-use crate::schema::{QUEUE_VERSION, additive, probe};
+use crate::schema::{QUEUE_VERSION, probe};
 
 const WHEN_MIGRATING: &str = "a worker does that at startup, unless it connects without migrating";
 
@@ -42,8 +42,19 @@ pub(super) async fn findings(
     findings.extend(
         scopes.map(|scopes| Finding::warning("schema", scopes.found, scopes.fix.unwrap_or_default())),
     );
-    findings.extend(queue(connections, names, grant.is_none()).await?);
-    findings.extend(additive_steps(connections, names, grant.is_none()).await?);
+    findings.extend(queue_version(connections, names).await?);
+    if let Some(missing) = probe::missing_migrations(connections, names).await? {
+        let is_owner = names
+            .render("SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = '@@meta'::regclass");
+        findings.push(if grant.is_none() && connections.value(&is_owner).await? {
+            Finding::passed(
+                "schema",
+                format!("{}, and this role may add them: {WHEN_MIGRATING}", missing.found),
+            )
+        } else {
+            missing
+        });
+    }
     Ok(findings)
 }
 
@@ -60,20 +71,11 @@ async fn missing_create_grant(connections: &Connections, names: &Names) -> Resul
     connections.value(&sql).await
 }
 
-async fn queue(
-    connections: &Connections,
-    names: &Names,
-    may_create: bool,
-) -> Result<Option<Finding>, CallError> {
-    if !probe::has_table(connections, names, "queue_meta").await? {
-        let found = "the tables for the outbox, jobs, steps and stored dead letters are missing";
-        return Ok(Some(pending(found, may_create, "queue_migrations")));
-    }
-    // The check of privileges reports a table that this role can't read.
-    if !connections
-        .value::<bool>(&names.render("SELECT has_table_privilege('@@queue_meta', 'SELECT')"))
-        .await?
-    {
+async fn queue_version(connections: &Connections, names: &Names) -> Result<Option<Finding>, CallError> {
+    // Other checks report a table that is missing, or that this role can't read.
+    let is_readable =
+        names.render("SELECT has_table_privilege(to_regclass('@@queue_meta'), 'SELECT') IS TRUE");
+    if !connections.value::<bool>(&is_readable).await? {
         return Ok(None);
     }
     let version: i32 = connections.value(&names.render("SELECT version FROM @@queue_meta")).await?;
@@ -81,31 +83,4 @@ async fn queue(
     let fix =
         if version > QUEUE_VERSION { "upgrade this program" } else { "run the SQL of `queue_migrations`" };
     Ok((version != QUEUE_VERSION).then(|| Finding::failed("schema", found, fix)))
-}
-
-async fn additive_steps(
-    connections: &Connections,
-    names: &Names,
-    may_create: bool,
-) -> Result<Option<Finding>, CallError> {
-    let steps = additive::pending(connections, names).await?;
-    if steps.is_empty() {
-        return Ok(None);
-    }
-    let is_owner =
-        names.render("SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = '@@meta'::regclass");
-    let mut found = format!("optional schema steps are not applied ({})", steps.join(", "));
-    if steps.contains(&"queue_in_order") {
-        found.push_str(", which durable retries and ordered jobs need");
-    }
-    Ok(Some(pending(&found, may_create && connections.value(&is_owner).await?, "additive_migrations")))
-}
-
-/// Reports optional migrations, whose SQL the public `function` returns.
-fn pending(found: &str, may_migrate: bool, function: &str) -> Finding {
-    if may_migrate {
-        Finding::passed("schema", format!("{found}, and this role may add them: {WHEN_MIGRATING}"))
-    } else {
-        Finding::warning("schema", found, format!("have the owner of the tables run the SQL of `{function}`"))
-    }
 }

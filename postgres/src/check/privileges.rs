@@ -8,13 +8,12 @@ use tokio_postgres::types::Type;
 use crate::config::PostgresConfig;
 use crate::error::CallError;
 use crate::pool::{Connections, Param};
-use crate::{additive_migrations, migrations, queue_migrations};
+use crate::schema::all_sql;
 
-/// Selects the `GRANT` statements that are missing for the objects `$2` of the schema `$1`, and if `$3` is set, for
-/// the schema itself.
+/// Selects the `GRANT` statements that are missing for the schema `$1` and its objects `$2`.
 const MISSING_GRANTS: &str = "WITH missing (kind, name, privilege) AS (
     SELECT 'SCHEMA', quote_ident(nspname), 'USAGE' FROM pg_namespace
-    WHERE $3 AND nspname = $1 AND NOT has_schema_privilege(oid, 'USAGE')
+    WHERE nspname = $1 AND NOT has_schema_privilege(oid, 'USAGE')
     UNION ALL
     SELECT CASE c.relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END, format('%I.%I', $1, c.relname), p
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, unnest(CASE
@@ -33,51 +32,30 @@ SELECT format('GRANT %s ON %s %s TO %I', o.list, o.kind, string_agg(o.name, ', '
 FROM (SELECT kind, name, string_agg(privilege, ', ' ORDER BY privilege) FROM missing GROUP BY kind, name) o (kind, name, list)
 GROUP BY o.kind, o.list ORDER BY o.kind, o.list";
 
-pub(super) async fn findings(
+pub(super) async fn finding(
     connections: &Connections,
     config: &PostgresConfig,
-) -> Result<Vec<Finding>, CallError> {
-    let required = object_names(config, migrations(config).into_iter().map(|step| step.sql));
-    let queue = queue_migrations(config).into_iter().map(|step| step.sql);
-    let additive = additive_migrations(config).into_iter().map(|step| step.sql);
-    let optional = &object_names(config, queue.chain(additive)) - &required;
-
-    let mut findings = Vec::new();
-    if let Some(fix) = missing_grants(connections, config, required, true).await? {
-        findings.push(Finding::failed("permissions", "this role lacks privileges that the store needs", fix));
-    }
-    if let Some(fix) = missing_grants(connections, config, optional, false).await? {
-        let found = "this role lacks privileges for the outbox, jobs, steps, stored dead letters or the single-write inbox";
-        findings.push(Finding::warning("permissions", found, fix));
-    }
-    if findings.is_empty() {
-        findings.push(Finding::passed(
+) -> Result<Finding, CallError> {
+    let objects = Vec::from_iter(object_names(config));
+    let params: [Param<'_>; 2] = [(&config.names.schema, Type::TEXT), (&objects, Type::TEXT_ARRAY)];
+    let rows = connections.query(&config.names.render(MISSING_GRANTS), &params).await?;
+    let grants: Vec<&str> = rows.iter().filter_map(|row| row.try_get(0).ok()).collect();
+    if grants.is_empty() {
+        return Ok(Finding::passed(
             "permissions",
             "this role lacks no privilege on the store's existing tables",
         ));
     }
-    Ok(findings)
+    let fix = format!("have an administrator run `{}`", grants.join("; "));
+    Ok(Finding::failed("permissions", "this role lacks privileges that the store needs", fix))
 }
 
 /// Returns the tables, sequences and functions that migrations mention. A shared schema has other objects too.
-fn object_names(config: &PostgresConfig, migrations: impl Iterator<Item = String>) -> BTreeSet<String> {
+fn object_names(config: &PostgresConfig) -> BTreeSet<String> {
     let name = |text: &str| text.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
-    let sql: String = migrations.collect();
-    sql.split(&format!("\"{}\".", config.names.schema)).skip(1).map(name).collect()
-}
-
-async fn missing_grants(
-    connections: &Connections,
-    config: &PostgresConfig,
-    objects: BTreeSet<String>,
-    includes_schema: bool,
-) -> Result<Option<String>, CallError> {
-    let params: [Param<'_>; 3] = [
-        (&config.names.schema, Type::TEXT),
-        (&Vec::from_iter(objects), Type::TEXT_ARRAY),
-        (&includes_schema, Type::BOOL),
-    ];
-    let rows = connections.query(&config.names.render(MISSING_GRANTS), &params).await?;
-    let grants: Vec<&str> = rows.iter().filter_map(|row| row.try_get(0).ok()).collect();
-    Ok((!grants.is_empty()).then(|| format!("have an administrator run `{}`", grants.join("; "))))
+    let sql = all_sql(config);
+    let start = format!("\"{}\".", config.names.schema);
+    // The functions that mark additive steps are never called.
+    let marker = config.names.render("@+step_");
+    sql.split(&start).skip(1).filter(|text| !text.starts_with(&marker)).map(name).collect()
 }

@@ -1,5 +1,5 @@
 //! Lists the numbers of dead letters, and reads dead letters by number and blocked keys by hash. These are plain
-//! queries, so they need no migration and only the `SELECT` privilege.
+//! queries, so they need only the `SELECT` privilege.
 
 use einmal::store::queue::{FirstEntry, Listed, MAX_BYTES, QueueName};
 use tokio_postgres::types::Type;

@@ -1,4 +1,4 @@
-//! Ends the delay of an entry. This is a single statement, so it needs no additive step.
+//! Ends the delay of an entry, with a single statement.
 
 use einmal::store::queue::{DelayEnd, EndDelayRequest};
 use tokio_postgres::types::Type;

@@ -1,4 +1,4 @@
-//! Erases the content of an outcome with one `UPDATE`, which needs no migration.
+//! Erases the content of an outcome with one `UPDATE`.
 
 use einmal::claim::state::{self, Change};
 use einmal::claim::{Fence, Phase};

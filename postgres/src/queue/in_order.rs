@@ -1,6 +1,5 @@
 //! The [`InOrderQueue`] implementation, through the SQL functions in `sql/additive/queue_in_order.sql`.
 
-use std::sync::Once;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,16 +13,16 @@ use tokio_postgres::types::Type;
 use super::{
     Result, by_number, clamp_limit, entry_numbers, hand_over, placeholders, pooled, rows, with_remedy,
 };
-use crate::config::{Names, PostgresConfig};
+use crate::config::Names;
 use crate::durability::preserve_commit_level;
-use crate::pool::{Connections, Param};
+use crate::pool::Param;
 use crate::store::{PostgresStore, unexpected_response};
 
 /// The most keys that one transaction wakes, because it delays failures in their shards.
 const MAX_WOKEN: usize = 1000;
 /// Above this number, the blocked keys are estimated.
 const MAX_COUNTED: i64 = 100_000;
-/// Gives due keys a time between those of backlogs and those of other retries. It needs no migration, and waits for no lock.
+/// Gives due keys a time between those of backlogs and those of other retries. It waits for no lock.
 const PRIORITIZE: &str = "UPDATE @@queue_waits t SET until = @@now() / 8 * 7 WHERE t.ctid = ANY (ARRAY(
     SELECT w.spot FROM unnest($2) k, LATERAL (
         SELECT e.ctid AS spot, e.until FROM @@queue_waits e WHERE e.queue = $1 AND e.ordering = k
@@ -31,7 +30,7 @@ const PRIORITIZE: &str = "UPDATE @@queue_waits t SET until = @@now() / 8 * 7 WHE
     ) w WHERE w.until BETWEEN @@now() / 8 * 7 AND @@now()
 ))";
 /// Selects for each queue the time until its next entry is due, or NULL. It reads only the first row of each index
-/// range, and needs no migration.
+/// range.
 const NEXT_DUE: &str = "SELECT least(
     (SELECT 0 FROM @@queue_ready t WHERE t.queue = q.name ORDER BY t.shard, t.number LIMIT 1),
     (SELECT min(least(
@@ -42,8 +41,6 @@ const NEXT_DUE: &str = "SELECT least(
 
 #[derive(Debug)]
 pub(super) struct Statements {
-    is_usable: bool,
-    unusable_warning: Once,
     reserve: String,
     move_blocked: String,
     keys: String,
@@ -55,13 +52,11 @@ pub(super) struct Statements {
 }
 
 impl Statements {
-    pub(super) fn new(names: &Names, is_usable: bool) -> Self {
+    pub(super) fn new(names: &Names) -> Self {
         let call = |function: &str, params: usize| {
             names.render(&format!("SELECT * FROM @@queue_order_{function}({})", placeholders(1, params)))
         };
         Self {
-            is_usable,
-            unusable_warning: Once::new(),
             reserve: call("reserve", 6),
             move_blocked: call("move", 2),
             keys: call("keys", 3),
@@ -72,33 +67,6 @@ impl Statements {
             wake_soonest: preserve_commit_level(&call("wake_soonest", 3)),
         }
     }
-}
-
-/// Returns whether the additive step is applied and this role can use it. Operator tools need no pool.
-pub(crate) async fn is_usable(connections: &Connections, config: &PostgresConfig) -> Result<bool> {
-    let sql = format!(
-        "SELECT has_function_privilege(to_regproc('@@queue_hand_over'), 'EXECUTE') IS TRUE AND ({} OR EXISTS ({}))",
-        config.allow_read_only,
-        pooled::IS_USABLE
-    );
-    connections.value(&config.names.render(&sql)).await.map_err(|failure| failure.error)
-}
-
-/// Returns the store if its schema was usable when it connected, and otherwise logs the reason once.
-pub(super) fn if_usable(store: &PostgresStore) -> Option<&dyn InOrderQueue> {
-    let sql = &store.inner.queue.in_order;
-    if sql.is_usable {
-        return Some(store);
-    }
-    sql.unusable_warning.call_once(|| {
-        tracing::warn!(
-            schema = store.inner.names.schema,
-            "durable retries and ordered jobs are not available, because the schema step `queue_in_order` is missing \
-             or this role may not use it: run the SQL of `additive_migrations`, GRANT this role SELECT, INSERT, \
-             UPDATE and DELETE on `queue_reserved` and EXECUTE on the schema's functions, and restart"
-        );
-    });
-    None
 }
 
 fn first_count(rows: &[Row]) -> Result<u64> {

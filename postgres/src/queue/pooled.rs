@@ -1,6 +1,5 @@
 //! Pools, in which any worker takes the next due entry, through the SQL functions in `sql/additive/queue_pool.sql`.
 
-use std::sync::Once;
 use std::time::Duration;
 
 use einmal::claim::Token;
@@ -24,15 +23,8 @@ const MAX_RESERVED: usize = 1000;
 /// entries behind also reports more entries.
 const MAX_MOVED: i64 = 1024;
 
-/// Returns a row if the additive step is applied and this role can use it.
-pub(super) const IS_USABLE: &str = "SELECT WHERE has_function_privilege(to_regproc('@@queue_pool_join'), 'EXECUTE') AND (
-    SELECT bool_and(has_table_privilege(to_regclass('@@queue_reserved'), p)) FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) p
-)";
-
 #[derive(Debug)]
 pub(super) struct Statements {
-    is_usable: String,
-    unusable_warning: Once,
     join: String,
     move_due: String,
     reserve: String,
@@ -47,8 +39,6 @@ impl Statements {
             names.render(&format!("SELECT * FROM @@queue_pool_{function}({})", placeholders(1, params)))
         };
         Self {
-            is_usable: names.render(IS_USABLE),
-            unusable_warning: Once::new(),
             join: call("join", 4),
             move_due: preserve_commit_level(&call("move", 2)),
             reserve: call("reserve", 5),
@@ -66,18 +56,6 @@ pub(super) async fn join(
     lease: Duration,
 ) -> Result<Option<Counts>> {
     let sql = &store.inner.queue.pooled;
-    // This is checked on every call, because an administrator may apply the step while workers run.
-    if store.query_queue(&sql.is_usable, &[]).await?.is_empty() {
-        sql.unusable_warning.call_once(|| {
-            tracing::warn!(
-                schema = store.inner.names.schema,
-                "jobs are divided among workers by shard, so a job can wait while another worker is idle: run the SQL \
-                 of `additive_migrations`, and GRANT this role SELECT, INSERT, UPDATE and DELETE on `queue_reserved` \
-                 and EXECUTE on the schema's functions"
-            );
-        });
-        return Ok(None);
-    }
     let params: [Param<'_>; 4] = [
         (&QUEUE_VERSION, Type::INT4),
         (&worker.as_bytes().as_slice(), Type::BYTEA),

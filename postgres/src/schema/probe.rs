@@ -1,17 +1,16 @@
-//! The checks that the server is recent enough, and that the schema exists and has the right version.
+//! The checks that the server is recent enough, and that the schema has the right version and all migrations.
 
 use std::cmp::Ordering;
 
 use einmal::StoreErrorKind;
 use einmal::check::Finding;
 
-use super::{MIGRATIONS, additive};
+use super::{MIGRATE, MIGRATIONS, additive};
 use crate::config::{Names, PostgresConfig};
 use crate::error::{CallError, Cause};
 use crate::pool::Connections;
 
 const OLDEST_SERVER: i32 = 14;
-const MIGRATE: &str = "call `einmal_postgres::migrate`, or run the SQL of `migrations`";
 
 /// Runs the checks for a store that is connecting, and fails at the first that does.
 pub(crate) async fn require(connections: &Connections, config: &PostgresConfig) -> Result<(), CallError> {
@@ -23,8 +22,8 @@ pub(crate) async fn require(connections: &Connections, config: &PostgresConfig) 
     };
     refuse_failure(server_version(connections).await?)?;
     refuse_failure(schema_version(connections, &config.names).await?)?;
+    missing_migrations(connections, &config.names).await?.map_or(Ok(()), refuse_failure)?;
     scope_counts(connections, config).await?.map_or(Ok(()), refuse_failure)?;
-    additive::log_pending(connections, &config.names).await;
     Ok(())
 }
 
@@ -67,6 +66,24 @@ pub(crate) async fn schema_version(connections: &Connections, names: &Names) -> 
             "upgrade this program",
         ),
     })
+}
+
+/// Reports the migrations that the schema's version does not show. It reads only the catalog, so it needs no privilege
+/// on the tables, and works on a standby.
+pub(crate) async fn missing_migrations(
+    connections: &Connections,
+    names: &Names,
+) -> Result<Option<Finding>, CallError> {
+    let missing = if has_table(connections, names, "queue_meta").await? {
+        let steps = additive::pending(connections, names).await?;
+        if steps.is_empty() {
+            return Ok(None);
+        }
+        format!("additive migrations ({})", steps.join(", "))
+    } else {
+        "the queue's migrations".to_owned()
+    };
+    Ok(Some(Finding::failed("schema", format!("the schema {:?} lacks {missing}", names.schema), MIGRATE)))
 }
 
 /// Reports a limit per scope that the schema can't enforce yet.

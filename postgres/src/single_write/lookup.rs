@@ -9,7 +9,7 @@ use std::sync::Arc;
 use einmal::claim::ClaimAnswer;
 use einmal::store::Groups;
 use einmal::store::single_write::{Found, Lookup, LookupResponse};
-use einmal::{DedupKey, Fingerprint, StoreError, StoreErrorKind};
+use einmal::{DedupKey, Fingerprint, StoreError};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -29,6 +29,9 @@ use crate::store::{StoreInner, unexpected_response};
 const READ: &str = "SELECT i.place, t.expires_at, NULL::int8, @FLUSH, t.print, @COLUMNS
 FROM unnest($1) WITH ORDINALITY i (key, place), LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t
 UNION ALL SELECT 0, @@now(), pg_sequence_last_value('@@barrier'), @SETTINGS, @NO_RECORD";
+
+const GRANT_REMEDY: &str = "GRANT this role SELECT, INSERT, UPDATE and DELETE on all tables of the store, including \
+    `markers`; `einmal doctor` prints the statements";
 
 /// The indexes of a record's fingerprint, and of the first of its [`COLUMNS`].
 const FINGERPRINT: usize = 4;
@@ -123,18 +126,11 @@ async fn read(store: &StoreInner, requests: &[&Request]) -> Result<Vec<LookupRes
     let Lookups { keys_only, with_markers, readiness, .. } = &store.lookups;
     let keys: Vec<_> = requests.iter().flat_map(|request| &request.keys).map(|(key, _)| key).collect();
     let keys: Param<'_> = (&keys, Type::BYTEA_ARRAY);
-    let mut is_ready = readiness.is_ready(store).await?;
+    let is_ready = readiness.is_ready(store).await?;
     let markers = MarkerArguments::new(requests.iter().map(|request| &request.markers));
     let rows = if is_ready && !markers.is_empty() {
-        match store.connections.query(with_markers, &markers.params(keys.clone())).await {
-            // The table or a privilege has gone since the last check.
-            Err(failure) if failure.error.kind() == StoreErrorKind::Misuse => {
-                readiness.refuse(&failure.error);
-                is_ready = false;
-                store.connections.query(keys_only, &[keys]).await?
-            }
-            rows => rows?,
-        }
+        let rows = store.connections.query(with_markers, &markers.params(keys)).await;
+        rows.map_err(|failure| failure.with_remedy_if_denied(GRANT_REMEDY))?
     } else {
         store.connections.query(keys_only, &[keys]).await?
     };

@@ -3,7 +3,7 @@
 use einmal::check::{Finding, Severity};
 use einmal::store::queue::QueueStore;
 use einmal::{DedupStore, DedupStoreExt};
-use einmal_postgres::{PostgresConfig, PostgresStore, check, migrate, migrations};
+use einmal_postgres::{PostgresConfig, PostgresStore, check, migrate, migrations, queue_migrations};
 use einmal_test_support::logs::Logs;
 
 use crate::common::database::Database;
@@ -93,8 +93,7 @@ async fn suggested_grants_are_sufficient_and_cover_only_the_stores_objects() {
     database.run("CREATE TABLE \"user\".once_paid ()").await;
     let config = config.user(&database.name).build().unwrap();
     assert!(!format!("{:?}", check(&config).await).contains("once_paid"));
-    expect_and_fix(&database, &config, &["Failed permissions", "Warning permissions", "Unchecked schema"])
-        .await;
+    expect_and_fix(&database, &config, &["Failed permissions", "Unchecked schema"]).await;
     expect_and_fix(&database, &config, &[]).await;
 
     let store = PostgresStore::connect(config).await.unwrap();
@@ -106,12 +105,16 @@ async fn suggested_grants_are_sufficient_and_cover_only_the_stores_objects() {
 }
 
 #[tokio::test]
-async fn optional_migrations_are_warnings_only_for_a_role_that_may_not_apply_them() {
+async fn missing_migrations_fail_only_for_a_role_that_may_not_apply_them() {
     let Some(database) = Database::create().await else { return };
     let owner = database.config().build().unwrap();
     database.run(&format!("CREATE SCHEMA einmal; {}", migrations(&owner)[0].sql)).await;
     expect_and_fix(&database, &owner, &[]).await;
-    expect_and_fix(&database, &database.worker_role().await, &["Warning schema"; 2]).await;
+    let worker = database.worker_role().await;
+    expect_and_fix(&database, &worker, &["Failed schema"]).await;
+    database.client().await.batch_execute(&queue_migrations(&owner)[0].sql).await.unwrap();
+    expect_and_fix(&database, &owner, &[]).await;
+    expect_and_fix(&database, &worker, &["Failed permissions", "Failed schema"]).await;
     migrate(&owner).await.unwrap();
     database.run("UPDATE einmal.queue_meta SET version = 2").await;
     expect_and_fix(&database, &owner, &["Failed schema"]).await;
@@ -161,7 +164,7 @@ async fn all_problems_are_reported_and_nothing_is_written() {
         check_without_writing(&PostgresConfig::builder(server.address()).user("app").build().unwrap()).await;
     assert_eq!(
         problems(&findings).join(", "),
-        "Failed connection, Warning durability, Failed replication, Failed permissions, Warning permissions, \
+        "Failed connection, Warning durability, Failed replication, Failed permissions, \
          Failed schema, Warning connection_limit, Warning isolation"
     );
     let schema = findings.iter().find(|finding| finding.check == "schema").unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::claim::{ClaimAnswer, EndedBy, SettleAnswer, Standing};
 use einmal::{DedupStore, DedupStoreExt, TransactionalStore, TxAnswer};
-use einmal_postgres::{PostgresConfig, PostgresStore, migrate, migrations};
+use einmal_postgres::{PostgresConfig, PostgresStore, migrate};
 use einmal_services::{Service, address_or_skip};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -33,14 +33,12 @@ async fn missing_or_mismatched_schema_is_refused_with_a_fix() {
     assert!(matches!(store.claim(request("m")).await.unwrap(), ClaimAnswer::Acquired(_)));
 }
 
-/// An administrator owns the tables, and the store's role has only the privileges that the documentation lists.
+/// An administrator owns the tables, and the store's role has only privileges on the tables of the records.
 #[tokio::test]
-async fn role_with_only_the_documented_privileges_can_use_the_store() {
+async fn role_without_privileges_on_the_queue_can_use_the_records() {
     let Some(schema) = Schema::create().await else { return };
     let config = schema.config().prefix("dba_");
-    for step in migrations(&config.clone().build().unwrap()) {
-        schema.run_as_is(&step.sql).await;
-    }
+    migrate(&config.build().unwrap()).await.unwrap();
     schema
         .run(
             "CREATE ROLE @_user LOGIN;

@@ -14,7 +14,7 @@ use einmal_services::wait::until_async;
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::additive::create_old_schema;
+use crate::common::database::Database;
 use crate::common::pooler::Pooler;
 use crate::common::{Schema, WAIT_TIMEOUT, claim, connect, dedicated, request};
 
@@ -151,16 +151,17 @@ async fn markers_of_all_but_the_last_workers_and_old_markers_are_deleted() {
 }
 
 #[tokio::test]
-async fn key_is_absent_only_while_the_role_has_the_step_and_its_privileges() {
-    let Some(database) = create_old_schema(true).await else { return };
-    let store = PostgresStore::connect(database.worker_role().await).await.unwrap();
-    assert_eq!(find(&store, "new").await, Found::Other);
-    let claimed = store.single_write().unwrap().claim_without_waiting(vec![request("other")]).await;
-    assert!(matches!(claimed[..], [Ok(ClaimAnswer::Acquired(_))]));
+async fn lookup_without_privileges_on_the_markers_fails_and_names_the_grant() {
+    let Some(database) = Database::create().await else { return };
     migrate(&database.config().build().unwrap()).await.unwrap();
-    until_async("the step is used", WAIT_TIMEOUT, async || find(&store, "new").await == Found::Absent).await;
+    let store = PostgresStore::connect(database.worker_role().await).await.unwrap();
+    assert_eq!(find(&store, "new").await, Found::Absent);
     database.run("REVOKE UPDATE ON einmal.markers FROM @").await;
-    assert_eq!(find(&store, "new").await, Found::Other);
+    let (requests, scope) = (&[request("new")], &Scope::new("scope").unwrap());
+    let lookup =
+        Lookup { requests, scope, worker: Token::random(), sequence: 1, markers: &[marker(0, 0..=0)] };
+    let error = store.single_write().unwrap().look_up(lookup).await.unwrap_err().to_string();
+    assert!(error.contains("GRANT") && error.contains("`markers`"), "{error}");
 }
 
 #[tokio::test]

@@ -47,7 +47,6 @@ mod pool_tls;
 mod pooler;
 mod purge;
 mod queue;
-mod released_worker;
 mod schema_change;
 mod sequences;
 mod server_failures;

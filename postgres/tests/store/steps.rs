@@ -7,7 +7,7 @@ use einmal_postgres::{Isolation, PostgresStore, migrate};
 use einmal_services::{Service, address_or_skip};
 use futures_util::future::join_all;
 
-use crate::additive::create_old_schema;
+use crate::common::database::Database;
 use crate::common::pooler::Pooler;
 use crate::common::{Schema, claim, until_row};
 
@@ -40,16 +40,17 @@ async fn use_steps(store: &PostgresStore, held: &Claim) {
 
 #[tokio::test]
 async fn role_that_cannot_store_a_step_fails_at_the_read_until_it_can() {
-    let Some(database) = create_old_schema(false).await else { return };
+    let Some(database) = Database::create().await else { return };
+    migrate(&database.config().build().unwrap()).await.unwrap();
     let store = PostgresStore::connect(database.worker_role().await).await.unwrap();
+    database.run("REVOKE ALL ON einmal.queue_notes FROM @").await;
     let held = claim(&store, "m").await;
     for privileges in ["SELECT, UPDATE, DELETE", "INSERT"] {
         let error = store.read_steps(&held.key).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Misuse);
-        assert!(error.to_string().contains("queue_migrations"), "{error}");
+        assert!(error.to_string().contains("GRANT"), "{error}");
         // The sweep also runs in programs that have no steps.
         assert_eq!(store.keys_with_steps(None, 10).await.unwrap().keys, []);
-        migrate(&database.config().build().unwrap()).await.unwrap();
         database.run(&format!("GRANT {privileges} ON einmal.queue_notes TO @")).await;
     }
     use_steps(&store, &held).await;

@@ -49,61 +49,6 @@ async fn postgres_dump_of_0_1_0_is_migrated_with_all_its_records() {
     server.drop_all().await;
 }
 
-/// Covers the time before an administrator applies the current migrations.
-#[tokio::test]
-async fn postgres_dump_of_0_1_1_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_1).await;
-}
-
-#[tokio::test]
-async fn postgres_dump_of_0_1_2_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_2).await;
-}
-
-#[tokio::test]
-async fn postgres_dump_of_0_1_3_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_3).await;
-}
-
-#[tokio::test]
-async fn postgres_dump_of_0_1_4_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_4).await;
-}
-
-#[tokio::test]
-async fn postgres_dump_of_0_1_5_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_5).await;
-}
-
-#[tokio::test]
-async fn postgres_dump_of_0_1_6_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_6).await;
-}
-
-#[tokio::test]
-async fn postgres_dump_of_0_1_7_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_7).await;
-}
-
-#[tokio::test]
-async fn postgres_dump_of_0_1_8_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_8).await;
-}
-
-#[tokio::test]
-async fn postgres_dump_of_0_1_9_works_without_migrating_and_its_work_is_finished() {
-    check_without_migrating(Release::V0_1_9).await;
-}
-
-async fn check_without_migrating(release: Release) {
-    let Some(server) = Server::find("postgres_dump_of_a_release_works_without_migrating").await else {
-        return;
-    };
-    let (released, database) = server.restore(release).await;
-    check_and_finish_work(&released, &database).await;
-    server.drop_all().await;
-}
-
 #[tokio::test]
 async fn postgres_dump_of_0_1_1_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
     migrate_and_check(Release::V0_1_1).await;
@@ -158,6 +103,13 @@ async fn migrate_and_check(release: Release) {
     let Some(server) = Server::find("postgres_dump_of_a_release_is_migrated").await else { return };
     let (released, database) = server.restore(release).await;
     let client = connect(&database).await;
+    // The dumps of later releases have all additive migrations.
+    let refusal = PostgresStore::connect(PostgresConfig::new(&database).unwrap()).await.err();
+    assert_eq!(refusal.is_some(), release <= Release::V0_1_2, "{refusal:?}");
+    assert!(
+        refusal.iter().all(|error| error.to_string().contains("lacks additive migrations")),
+        "{refusal:?}"
+    );
     let before = seen_by_released_workers(&client, &released).await;
     migrate(&PostgresConfig::new(&database).unwrap()).await.unwrap();
     for (after, before) in seen_by_released_workers(&client, &released).await.iter().zip(&before) {

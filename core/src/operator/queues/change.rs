@@ -27,7 +27,7 @@ const HELD: EntryChange = EntryChange::Refused(
     "it is held behind an earlier message of its ordering key; retry or dead-letter that message",
 );
 const UNSUPPORTED: EntryChange =
-    EntryChange::Refused("the store can't change delayed entries; upgrade it and run its migrations");
+    EntryChange::Refused("the store can't change delayed entries; it must implement `QueueStore::end_delay`");
 const ENDED: EntryChange = EntryChange::Refused("a job with this ID has already ended");
 const DEAD_LETTER_PENDING: EntryChange = EntryChange::Refused(
     "a job with this ID has failed, and its dead letter is pending; try again once a worker has published that",

@@ -1,10 +1,9 @@
-//! The periodic check of whether new keys may get provisional claims. That needs the additive step, and enough
-//! capacity to insert without counting. The check also prunes old markers.
+//! The periodic check of whether new keys may get provisional claims. That needs enough capacity to insert
+//! without counting. The check also prunes old markers.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use einmal::StoreError;
 use tokio::time::Instant;
 
 use super::markers::PRUNE;
@@ -15,14 +14,10 @@ use crate::store::StoreInner;
 
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-const CHECK: &str = "SELECT has_function_privilege(to_regproc('@@blocked_keys'), 'EXECUTE') AND (
-        SELECT bool_and(has_table_privilege(to_regclass('@@markers'), p)) FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) p
-    ), m.by_scope, n.last_value + (SELECT coalesce(sum(c.keys), 0)::bigint FROM @@counts c WHERE c.scope = '')
+const CHECK: &str =
+    "SELECT m.by_scope, n.last_value + (SELECT coalesce(sum(c.keys), 0)::bigint FROM @@counts c WHERE c.scope = '')
 FROM @@made n, @@meta m";
 
-const NO_STEP: &str = "the schema step `single_write` or its privileges are missing: call `migrate` as the owner of the \
-    tables, or run the SQL of `additive_migrations`, and grant this role SELECT, INSERT, UPDATE and DELETE on the table \
-    `markers` and EXECUTE on the function `blocked_keys`";
 const COUNTS_SCOPES: &str =
     "the schema counts keys per scope: use a schema on which no store sets `max_keys_per_scope`";
 const NEAR_LIMIT: &str = "the store has capacity for fewer than 500,000 more keys: raise `max_keys`";
@@ -60,21 +55,13 @@ impl ReadinessCheck {
         Box::pin(self.check(store)).await
     }
 
-    /// Records that the server refused to store markers.
-    pub(super) fn refuse(&self, error: &StoreError) {
-        tracing::debug!(%error, "PostgreSQL refused to store markers");
-        self.record(Instant::now(), Some(NO_STEP));
-    }
-
     async fn check(&self, store: &StoreInner) -> Result<bool, CallError> {
         let now = Instant::now();
         let rows = store.connections.query(&self.check, &[]).await?;
-        let flag = |index: usize| rows.first().is_some_and(|row| row.try_get(index).unwrap_or(false));
+        let counts_scopes = rows.first().is_some_and(|row| row.try_get(0).unwrap_or(false));
         let keys =
-            rows.first().and_then(|row| u64::try_from(row.try_get::<_, i64>(2).ok()?).ok()).unwrap_or(0);
-        let obstacle = if !flag(0) {
-            Some(NO_STEP)
-        } else if flag(1) {
+            rows.first().and_then(|row| u64::try_from(row.try_get::<_, i64>(1).ok()?).ok()).unwrap_or(0);
+        let obstacle = if counts_scopes {
             Some(COUNTS_SCOPES)
         } else {
             (keys.saturating_add(MIN_HEADROOM) > store.limits.keys).then_some(NEAR_LIMIT)

@@ -1,4 +1,4 @@
-//! Tests for pools, cancellation and rescheduling beside the released SQL functions.
+//! Tests for pools, cancellation and rescheduling beside the SQL functions for shards.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -29,14 +29,13 @@ async fn accept(store: &PostgresStore, order: u64) -> AmendRequest {
     AmendRequest { key, queue: name(), id, order, amendment: Amendment::Cancel { retention: LEASE } }
 }
 
-/// Returns whether the store can take an entry in a pool, and whether it can cancel that entry.
-pub(crate) async fn pools_and_amends(store: &PostgresStore) -> (bool, bool) {
+/// Takes an entry in a pool, and cancels that entry.
+pub(crate) async fn take_in_pool_and_cancel(store: &PostgresStore) {
     let cancel = accept(store, 1).await;
-    let pools = store.join_pool(HOLDER, &name(), LEASE).await.unwrap().is_some();
-    assert!(!pools || take_pooled(store, HOLDER).await.len() == 1);
-    let amends = store.amend(cancel).await.unwrap().is_some();
-    assert_eq!(drain(store).await.len(), usize::from(!amends));
-    (pools, amends)
+    store.join_pool(HOLDER, &name(), LEASE).await.unwrap().unwrap();
+    assert_eq!(take_pooled(store, HOLDER).await.len(), 1);
+    assert_eq!(store.amend(cancel).await.unwrap(), Some(true));
+    assert_eq!(drain(store).await, [""; 0]);
 }
 
 fn retry_now(taken: Vec<Taken>) -> Vec<(EntryLocation, Verdict)> {
