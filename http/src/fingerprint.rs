@@ -16,7 +16,7 @@ use crate::timeout::with_timeout;
 /// By default these are the method, path, query and body bytes. Headers are never compared.
 ///
 /// The path includes the prefixes that `nest` of axum 0.8 strips. A prefix is compared only if both requests have one,
-/// because versions up to 0.1.4 stored none. If a nested and an unnested route have the same remaining path, apply the
+/// because a stored fingerprint may lack it. If a nested and an unnested route have the same remaining path, apply the
 /// layer outside `nest`, or give each its own [`key_prefix`](crate::IdempotencyLayerBuilder::key_prefix).
 ///
 /// Most clients choose a new boundary for a `multipart/form-data` body on every attempt. Use

@@ -12,20 +12,19 @@ use einmal::{Context, DedupKey, InvalidSetting};
 pub struct Operation {
     key: DedupKey,
     fence: Fence,
-    first: bool,
 }
 
 impl Operation {
     pub(crate) fn from_claim(claim: &Claim) -> Self {
-        Self { key: claim.key.clone(), fence: claim.fence, first: claim.fence == claim.generation }
+        Self { key: claim.key.clone(), fence: claim.fence }
     }
 
     pub(crate) fn accepted(context: &Context) -> Self {
-        Self { key: context.key().clone(), fence: context.fence(), first: context.attempt() == 1 }
+        Self { key: context.key().clone(), fence: context.fence() }
     }
 
     pub(crate) fn unclaimed(key: DedupKey) -> Self {
-        Self { key, fence: Fence::default(), first: true }
+        Self { key, fence: Fence::default() }
     }
 
     /// Returns the scope and idempotency key, which are the same on every attempt.
@@ -48,17 +47,5 @@ impl Operation {
     #[must_use]
     pub const fn fence(&self) -> Fence {
         self.fence
-    }
-
-    /// Returns whether this is the first time that a request with this key reaches a handler, as far as the store
-    /// knows.
-    ///
-    /// If an earlier attempt was interrupted or its response was not stored, its effect may have happened. Two kinds
-    /// of earlier attempt are not counted. An embedded store has no record of an attempt that died with its process.
-    /// For an accepted request, a run that a shutdown interrupted is counted only if the route
-    /// [recovers](crate::Accept::recover).
-    #[must_use]
-    pub const fn is_first_attempt(&self) -> bool {
-        self.first
     }
 }

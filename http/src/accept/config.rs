@@ -233,12 +233,6 @@ impl Accept {
         &self.name
     }
 
-    /// The former name of [`time_limit`](Self::time_limit), retained for compatibility.
-    #[doc(hidden)]
-    pub const fn max_run(self, max_run: Duration) -> Self {
-        self.time_limit(max_run)
-    }
-
     /// Sets the capacity of the queue, by default a million requests and 1 GiB. When it is full, new requests get
     /// 503.
     #[doc(alias = "capacity")]

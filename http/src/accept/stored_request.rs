@@ -34,7 +34,7 @@ pub(super) const DEFAULT_HEADERS: [HeaderName; 12] = [
 /// Pseudo-headers of the job, which cannot collide with real headers. These names are part of the stored format.
 const METHOD: &str = ":method";
 const PATH: &str = ":path";
-/// The path and query before a router stripped a prefix. Versions up to 0.1.4 ignore it.
+/// The path and query before a router stripped a prefix. A stored request may lack it.
 const ORIGINAL_PATH: &str = ":original-path";
 const CALLER: &str = ":caller";
 

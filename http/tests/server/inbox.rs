@@ -36,9 +36,7 @@ impl Fixture {
         let pay = on_post(
             move |inbox: Extension<Inbox<SledStore>>,
                   operation: Option<Extension<Operation>>,
-                  body: String| {
-                pay(handled.clone(), inbox.0, operation.is_some_and(|o| o.is_first_attempt()), body)
-            },
+                  body: String| { pay(handled.clone(), inbox.0, operation.is_some(), body) },
         );
         let server = serve(Router::new().route("/pay", pay).layer(change(layer).build().unwrap())).await;
         Self { clock, work, store, server, _directory: directory }
@@ -50,13 +48,15 @@ impl Fixture {
     }
 }
 
-async fn pay(work: GatedHandler, inbox: Inbox<SledStore>, first: bool, body: String) -> Response {
+async fn pay(work: GatedHandler, inbox: Inbox<SledStore>, has_key: bool, body: String) -> Response {
     let counted = inbox.tx().await.unwrap().get("counter", b"n").unwrap().map_or(0, |n| n[0]);
     inbox.tx().await.unwrap().append("ledger", body.as_bytes()).unwrap();
-    let effect = format!("effect {}", work.run().await);
+    let run = work.run().await;
+    let (first, effect) = (run == 1, format!("effect {run}"));
     match body.as_str() {
         "panics" if first => panic!("deliberate handler panic"),
         "fails" if first => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        "keyed" if has_key => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
         "conflicts" if first => StatusCode::CONFLICT.into_response(),
         "counts" => {
             inbox.tx().await.unwrap().put("counter", b"n", [counted + 1]).unwrap();
@@ -191,7 +191,7 @@ async fn writes_are_committed_without_a_claim() {
                 rows += 1;
                 assert_eq!(fixture.rows().len(), rows, "{now:?} {key}");
             }
-            let fails = fetch(fixture.server, post("/pay", &format!("{now:?}"), "fails")).await;
+            let fails = fetch(fixture.server, post("/pay", &format!("{now:?}"), "keyed")).await;
             assert_eq!(
                 fails.status.is_success(),
                 now == Mode::Off,

@@ -197,9 +197,9 @@ async fn handler_gets_the_same_operation_key_on_every_attempt() {
     let (clock, attempts) = (ManualClock::new(), std::sync::Arc::new(std::sync::Mutex::new(Vec::new())));
     let seen = attempts.clone();
     let handler = move |Extension(operation): Extension<Operation>| async move {
-        let first = operation.is_first_attempt();
-        seen.lock().unwrap().push(operation);
-        if first { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK }
+        let mut seen = seen.lock().unwrap();
+        seen.push(operation);
+        if seen.len() == 1 { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK }
     };
     let layer = layer(&clock, &store(&clock)).build().unwrap();
     let server = serve(Router::new().route("/pay", on_post(handler)).layer(layer)).await;

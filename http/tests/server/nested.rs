@@ -16,8 +16,8 @@ fn under_accounts(routes: Router) -> Router {
     Router::new().nest("/accounts/{id}", routes)
 }
 
-/// Hides the whole path, so that `routes` store and compare what versions up to 0.1.4 did.
-fn as_released(routes: Router) -> Router {
+/// Hides the whole path, so that `routes` store and compare fingerprints and origins that lack the prefix.
+fn without_prefix(routes: Router) -> Router {
     routes.layer(map_request(async |mut request: Request| {
         request.extensions_mut().remove::<OriginalUri>();
         request
@@ -79,7 +79,7 @@ async fn fingerprints_with_and_without_the_prefix_match_retries_and_detect_confl
     let (clock, path) = (ManualClock::new(), "/accounts/1/pay");
     let rule = Fingerprints::default().canonical_json();
     let routes = payments(layer(&clock, &store(&clock)).fingerprint(rule));
-    let (old, new) = (under_accounts(as_released(routes.clone())), under_accounts(routes));
+    let (old, new) = (under_accounts(without_prefix(routes.clone())), under_accounts(routes));
     let cases = [
         (&old, SMALL, &new, SMALL, "replayed"),
         (&new, SMALL, &old, SMALL, "replayed"),
@@ -90,7 +90,7 @@ async fn fingerprints_with_and_without_the_prefix_match_retries_and_detect_confl
         (&old, ACCOUNT, &new, NEXT_ACCOUNT, "conflict"),
         (&old, ACCOUNT, &new, SMALL, "conflict"),
         (&new, ACCOUNT, &old, SMALL, "conflict"),
-        // Versions up to 0.1.1 rounded the numbers.
+        // A stored fingerprint can have rounded numbers.
         (&old, ROUNDED, &new, ACCOUNT, "replayed"),
     ];
     for (case, (first, body, second, second_body, expected)) in cases.into_iter().enumerate() {
@@ -128,7 +128,7 @@ async fn webhooks_under_two_prefixes_are_reported_as_two_origins() {
 
     let (clock, logs) = (ManualClock::new(), Logs::default());
     let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
-    // Released providers and tenant functions rely on the path without the prefix.
+    // Providers and tenant functions rely on the path without the prefix.
     let provider = Provider::custom("test", |webhook| {
         assert_eq!(webhook.uri.path(), "/hook");
         Ok(Verified::Event(Some("1".to_owned())))
@@ -136,7 +136,7 @@ async fn webhooks_under_two_prefixes_are_reported_as_two_origins() {
     let handler = async |_: einmal::Context| Ok::<_, einmal::Failure>(());
     let receiver = WebhookReceiver::builder(provider, "nested").build(store(&clock), handler).unwrap();
     let routes = Router::new().route_service("/hook", receiver);
-    let (old, new) = (under_accounts(as_released(routes.clone())), under_accounts(routes));
+    let (old, new) = (under_accounts(without_prefix(routes.clone())), under_accounts(routes));
     for app in [&old, &new] {
         assert_eq!(call(app, "/accounts/1/hook", "k", "").await.status, 200);
     }

@@ -51,7 +51,7 @@ async fn producer_refuses_another_kind_of_event_with_the_same_id_and_payload() {
     for other in [plain().cloud_event("shop", "cancelled"), placed().named("refund"), plain().payload("43")] {
         assert!(matches!(producer.send("new", other).await, Err(ProduceError::Conflict(_))));
     }
-    // Version 0.1.2 stored this fingerprint for a CloudEvent too.
+    // The stored fingerprint of a CloudEvent can lack its type, like this one.
     producer.send("old", plain()).await.unwrap();
     assert_eq!(producer.send("old", placed()).await.unwrap(), Produced::Duplicate);
     assert!(matches!(producer.send("old", placed().payload("43")).await, Err(ProduceError::Conflict(_))));

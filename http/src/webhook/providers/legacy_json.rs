@@ -1,8 +1,7 @@
-//! Keeps event IDs stable for JSON bodies that versions 0.1.0 and 0.1.1 could not read.
+//! Keeps event IDs stable for JSON bodies whose events are stored under a fallback ID.
 //!
-//! In those versions, [`Webhook::member`] found nothing in a body that starts with a byte order mark. If a check then
-//! fell back to another ID, that ID is in users' stores. It therefore stays in use unless [`Provider::strict_json`]
-//! is set.
+//! A stored ID can come from a check for which [`Webhook::member`] found nothing, because the body starts with a byte
+//! order mark. That fallback ID therefore stays in use unless [`Provider::strict_json`] is set.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,9 +12,8 @@ use super::Provider;
 use crate::webhook::{Refused, Verified, Webhook};
 
 tokio::task_local! {
-    /// Present only while a check runs with the behaviour of the old versions. It is set to `true` if the check asks
-    /// for a member that those versions could not find. This is a task-local because adding a field to `Webhook`
-    /// would be a breaking change.
+    /// Present only while a check runs to find its fallback ID. It is set to `true` if the check asks for a member
+    /// after a byte order mark. This is a task-local because `Webhook` has only public fields.
     static MEMBER_WAS_HIDDEN: Arc<AtomicBool>;
 }
 
@@ -25,7 +23,7 @@ pub(in crate::webhook) fn hides_member() -> bool {
 }
 
 impl Provider {
-    /// Takes an event's ID from its JSON even where versions 0.1.0 and 0.1.1 could not. [`Webhook::member`] then
+    /// Takes an event's ID from its JSON even if the body is not plain UTF-8 JSON. [`Webhook::member`] then
     /// always skips a byte order mark, and [`or_body_as_id`](Self::or_body_as_id) does not apply to unreadable JSON,
     /// such as UTF-16.
     ///
@@ -40,8 +38,8 @@ impl Provider {
         self
     }
 
-    /// Verifies a webhook. If the body has a byte order mark and the old versions would have given its events
-    /// different IDs, those old IDs are returned.
+    /// Verifies a webhook. If the body has a byte order mark and the check finds other IDs without its members,
+    /// those fallback IDs are returned.
     pub(in crate::webhook) async fn verify(
         &self,
         webhook: &Webhook<'_>,
