@@ -22,7 +22,7 @@ use axum::{Extension, Router};
 use einmal::{Backoff, SledConfig, SledStore, Steps};
 use einmal_http::{
     Accept, Accepting, Cancelled, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, NoScope, Progress,
-    Respond, Writes,
+    Respond,
 };
 use einmal_redis::{Placement, RedisConfig, RedisStore};
 use serde_json::json;
@@ -112,8 +112,7 @@ async fn main() -> Result<()> {
     let store = SledStore::open(SledConfig::new("payments-api.sled")?).await?;
     let paid = store.view(PAYMENTS_TREE)?.len()? as u64;
     println!("# {paid} payments are recorded.");
-    let builder = IdempotencyLayer::builder_in_tx(store.clone()).on_error_response(Writes::RollBack);
-    serve(builder, port, paid).await?;
+    serve(IdempotencyLayer::builder_in_tx(store.clone()), port, paid).await?;
     Ok(store.close().await?)
 }
 

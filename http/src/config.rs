@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::{Clock, DedupStore, InvalidSetting, MAX_LEN, ModeSwitch, SystemClock};
 use futures_util::future::BoxFuture;
@@ -33,7 +32,6 @@ pub(crate) enum ScopeRule {
 /// The layer's settings. The builder's methods document the fields.
 #[derive(Clone)]
 pub(crate) struct Config {
-    pub(crate) defaults: &'static Defaults,
     pub(crate) store: Arc<dyn DedupStore>,
     pub(crate) inboxes: Option<Arc<dyn InboxFactory>>,
     pub(crate) outbox: Option<Outbox>,
@@ -87,7 +85,6 @@ impl From<Config> for IdempotencyLayerBuilder {
 impl IdempotencyLayerBuilder {
     pub(crate) fn new(store: Arc<dyn DedupStore>, inboxes: Option<Arc<dyn InboxFactory>>) -> Self {
         Self(Config {
-            defaults: &Defaults::BUILDERS,
             store,
             inboxes,
             outbox: None,
@@ -317,18 +314,10 @@ impl IdempotencyLayerBuilder {
         self
     }
 
-    /// For `einmal-app`: completes the user's settings with the defaults and the outbox of a service.
+    /// For `einmal-app`: adds the outbox of a service to the layer's own.
     #[doc(hidden)]
-    pub fn in_service(mut self, defaults: &'static Defaults, outbox: Option<&Outbox>) -> Self {
-        let config = &mut self.0;
-        config.defaults = defaults;
-        config.outbox = Outbox::merged(config.outbox.take(), outbox);
-        if defaults.error_response_rolls_back && (config.inboxes.is_some() || config.outbox.is_some()) {
-            config.on_error_response.get_or_insert(Writes::RollBack);
-        }
-        if defaults.ignores_multipart_boundary {
-            config.fingerprint = config.fingerprint.without_boundary();
-        }
+    pub fn add_outbox(mut self, outbox: Option<&Outbox>) -> Self {
+        self.0.outbox = Outbox::merged(self.0.outbox.take(), outbox);
         self
     }
 

@@ -19,8 +19,8 @@ use crate::timeout::with_timeout;
 /// because a stored fingerprint may lack it. If a nested and an unnested route have the same remaining path, apply the
 /// layer outside `nest`, or give each its own [`key_prefix`](crate::IdempotencyLayerBuilder::key_prefix).
 ///
-/// Most clients choose a new boundary for a `multipart/form-data` body on every attempt. Use
-/// [`without_boundary`](Fingerprints::without_boundary) to ignore it.
+/// The parts of a `multipart` body are compared, but its boundary is not, because most clients choose a new one on
+/// every attempt.
 ///
 /// ```
 /// use einmal_http::{Fingerprints, IdempotencyLayer};
@@ -38,7 +38,6 @@ pub struct Fingerprints {
     path: bool,
     query: bool,
     body: BodyPart,
-    boundary: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,9 +47,17 @@ enum BodyPart {
     Json = 2,
 }
 
+/// A request's body.
+#[derive(Clone, Copy)]
+struct Content<'a> {
+    bytes: &'a [u8],
+    /// The `multipart` delimiter that the fingerprint leaves out.
+    delimiter: Option<&'a str>,
+}
+
 impl Default for Fingerprints {
     fn default() -> Self {
-        Self { method: true, path: true, query: true, body: BodyPart::Bytes, boundary: true }
+        Self { method: true, path: true, query: true, body: BodyPart::Bytes }
     }
 }
 
@@ -87,17 +94,12 @@ impl Fingerprints {
         self
     }
 
-    /// Ignores the boundary of a `multipart` body. Its parts are still compared.
-    pub const fn without_boundary(mut self) -> Self {
-        self.boundary = false;
-        self
-    }
-
-    fn for_request(self, request: &request::Parts, body: &[u8]) -> Fingerprint {
+    fn for_request(self, request: &request::Parts, body: Content<'_>) -> Fingerprint {
         Fingerprint::from_json(|json| self.compute(request, body, json))
     }
 
-    fn compute(self, request: &request::Parts, body: &[u8], json: &Canonicalizer) -> Fingerprint {
+    fn compute(self, request: &request::Parts, body: Content<'_>, json: &Canonicalizer) -> Fingerprint {
+        let Content { bytes: body, delimiter } = body;
         let mut hash = Sha256::new();
         let mut part = |bytes: &[u8]| {
             // Each part is length-prefixed, so that different requests never hash the same bytes.
@@ -116,11 +118,11 @@ impl Fingerprints {
                 .for_each(|pair| part(pair.as_bytes()));
             part(b"");
         }
-        match (self.body, (!self.boundary).then(|| delimiter(request)).flatten()) {
+        match (self.body, delimiter) {
             (BodyPart::Ignored, _) => {}
             (_, Some(delimiter)) => {
                 let mut from = 0;
-                for index in memchr::memmem::find_iter(body, &delimiter).chain([body.len()]) {
+                for index in memchr::memmem::find_iter(body, delimiter).chain([body.len()]) {
                     part(body.get(from..index).unwrap_or_default());
                     from = index + delimiter.len();
                 }
@@ -149,6 +151,28 @@ pub(crate) async fn for_claim(
     key: &DedupKey,
     request: &request::Parts,
     body: &[u8],
+) -> Fingerprint {
+    let delimiter = delimiter(request).filter(|_| config.fingerprint.body != BodyPart::Ignored);
+    let own =
+        with_prefix(config, key, request, Content { bytes: body, delimiter: delimiter.as_deref() }).await;
+    if delimiter.is_none() {
+        return own;
+    }
+    // A stored fingerprint can include the boundary, and nothing marks it as such. It matches only the same bytes,
+    // because a retry with another boundary can't be told from a different request.
+    let Some(stored) = stored(config, key).await.filter(|stored| stored.conflicts_with(&own)) else {
+        return own;
+    };
+    let with_boundary = with_prefix(config, key, request, Content { bytes: body, delimiter: None }).await;
+    if stored.conflicts_with(&with_boundary) { own } else { with_boundary }
+}
+
+/// Returns the fingerprint of a request, with the prefix that a router has stripped from its path.
+async fn with_prefix(
+    config: &Config,
+    key: &DedupKey,
+    request: &request::Parts,
+    body: Content<'_>,
 ) -> Fingerprint {
     let rule = config.fingerprint;
     let stripped = rule.for_request(request, body);
@@ -207,7 +231,7 @@ mod tests {
 
     fn fingerprint(rule: Fingerprints, method: &str, uri: &str, body: &str) -> Fingerprint {
         let (parts, ()) = Request::builder().method(method).uri(uri).body(()).unwrap().into_parts();
-        rule.for_request(&parts, body.as_bytes())
+        rule.for_request(&parts, Content { bytes: body.as_bytes(), delimiter: None })
     }
 
     #[test]
@@ -239,28 +263,6 @@ mod tests {
         assert_eq!(fingerprint("b=2&a=1&b=1"), fingerprint("a=1&b=2&b=1"));
         assert_ne!(fingerprint("b=2&b=1"), fingerprint("b=1&b=2"));
         assert_ne!(fingerprint("a=1&b=2"), fingerprint("a=1b=2"));
-    }
-
-    #[test]
-    fn without_boundary_ignores_the_multipart_boundary() {
-        let upload = |rule: Fingerprints, boundary: &str, file: &str| {
-            let request = Request::post("/")
-                .header("content-type", format!("multipart/form-data; boundary={boundary}"));
-            let boundary = boundary.trim_matches('"');
-            let body =
-                format!("--{boundary}\r\ncontent-type: text/plain\r\n\r\n{file}\r\n--{boundary}--\r\n");
-            rule.for_request(&request.body(()).unwrap().into_parts().0, body.as_bytes())
-        };
-        let strict = Fingerprints::default();
-        let rule = Fingerprints::default().without_boundary();
-        assert_ne!(upload(strict, "----One", "a"), upload(strict, "two", "a"));
-        assert_eq!(upload(rule, "----One", "a"), upload(rule, "\"t=o\"", "a"));
-        assert_ne!(upload(rule, "one", "a"), upload(rule, "one", "b"));
-        assert_eq!(
-            fingerprint(rule, "POST", "/", "{}"),
-            fingerprint(strict, "POST", "/", "{}"),
-            "fingerprints of other content types must not change"
-        );
     }
 
     #[test]

@@ -30,7 +30,7 @@ use crate::writes::is_store_failure;
 /// | situation | the writes are |
 /// |---|---|
 /// | the [policy](crate::ResponsePolicy) selects a response with a status below 400 | committed |
-/// | the policy selects a 4xx or 5xx response | as set by [`on_error_response`](crate::IdempotencyLayerBuilder::on_error_response); **committed by default** |
+/// | the policy selects a 4xx or 5xx response | as set by [`on_error_response`](crate::IdempotencyLayerBuilder::on_error_response); rolled back by default |
 /// | the response has the extension [`Writes`](crate::Writes) | as that says |
 /// | a failed statement has aborted the transaction, and the handler responds with an error | rolled back; the client gets the response |
 /// | the database refuses to commit, because of an ignored error or a deferred constraint | rolled back; the client gets 500 `commit-refused` |
@@ -196,9 +196,6 @@ pub(crate) trait PendingWrites: Send + Sync {
     /// Asks the store whether the transaction could be committed. It passes if there is none, or if it is in use.
     async fn check(&self) -> Result<(), StoreError>;
 
-    /// Returns whether the handler has neither an open transaction nor messages.
-    fn is_empty(&self) -> bool;
-
     /// Discards the outbox messages, and refuses further ones.
     fn discard_messages(&self) {}
 }
@@ -250,9 +247,5 @@ impl<S: TransactionalStore> PendingWrites for Inbox<S> {
         let Ok(mut state) = self.lock() else { return Ok(()) };
         let TxState::Begun((tx, _)) = &mut *state else { return Ok(()) };
         self.0.store.check_tx(tx, &self.0.claim).await
-    }
-
-    fn is_empty(&self) -> bool {
-        self.lock().is_ok_and(|state| !matches!(*state, TxState::Begun(_)))
     }
 }

@@ -39,8 +39,7 @@ impl IdempotencyLayer {
     }
 
     /// Like [`builder`](Self::builder), but handlers can also write to `store` in the transaction that stores their
-    /// response. See [`Inbox`](crate::Inbox), and also set
-    /// [`on_error_response`](IdempotencyLayerBuilder::on_error_response).
+    /// response. See [`Inbox`](crate::Inbox).
     pub fn builder_in_tx(store: impl TransactionalStore) -> IdempotencyLayerBuilder {
         let store = Arc::new(store);
         IdempotencyLayerBuilder::new(Arc::clone(&store) as _, Some(Arc::new(inbox::StoreInboxes(store))))
@@ -97,7 +96,7 @@ impl fmt::Debug for IdempotencyLayer {
             .field("fingerprint", &config.fingerprint)
             .field("in_flight", &config.in_flight)
             .field("responses", &config.responses)
-            .field("on_error_response", &config.on_error_response)
+            .field("on_error_response", &config.writes_of_error_response())
             .field("on_store_error", &config.on_store_error)
             .field("max_running", &config.max_running)
             .field("max_waiting", &config.max_waiting)

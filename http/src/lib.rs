@@ -65,7 +65,7 @@
 //! ```
 //! use axum::{Extension, Router, http::StatusCode, routing::post};
 //! use einmal::{SledConfig, SledStore, StoreError};
-//! use einmal_http::{IdempotencyLayer, Inbox, Writes};
+//! use einmal_http::{IdempotencyLayer, Inbox};
 //!
 //! async fn pay(Extension(inbox): Extension<Inbox<SledStore>>, order: String) -> Result<String, StatusCode> {
 //!     // An error response rolls the transaction back. A 503 is not stored, so a retry runs again.
@@ -79,7 +79,7 @@
 //! # let directory = tempfile::tempdir()?;
 //! # let directory = directory.path();
 //! let store = SledStore::open(SledConfig::new(directory.join("payments"))?).await?;
-//! let layer = IdempotencyLayer::builder_in_tx(store).unscoped().on_error_response(Writes::RollBack).build()?;
+//! let layer = IdempotencyLayer::builder_in_tx(store).unscoped().build()?;
 //! let app: Router = Router::new().route("/payments", post(pay)).layer(layer);
 //! # drop(app);
 //! # Ok(())

@@ -24,8 +24,8 @@ impl IdempotencyLayerBuilder {
     ///
     /// Messages are stored in one write with the response and any [`Inbox`](crate::Inbox) writes. They are discarded
     /// if the [response policy](crate::ResponsePolicy) does not select the response, the handler panics, or the
-    /// handler has to run again. That run's `Sender` is then closed. To discard them with every error response, set
-    /// [`on_error_response`](Self::on_error_response).
+    /// handler has to run again. That run's `Sender` is then closed. An error response discards them too, unless
+    /// [`on_error_response`](Self::on_error_response) says otherwise.
     ///
     /// A request runs without a claim under `Observe`, `Off`, `MissingKey::Pass` or `OnStoreError::Run`, and then has
     /// no stored response. If the policy selects its response, its messages are still stored before the response is
@@ -100,10 +100,6 @@ impl PendingWrites for OutboxWrites {
     async fn check(&self) -> Result<(), StoreError> {
         let Some(inbox) = &self.inbox else { return Ok(()) };
         inbox.check().await
-    }
-
-    fn is_empty(&self) -> bool {
-        self.sender.is_empty() && self.inbox.as_ref().is_none_or(|inbox| inbox.is_empty())
     }
 
     fn discard_messages(&self) {

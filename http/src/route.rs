@@ -1,7 +1,6 @@
 //! `Route`, the state that all requests of one layer share, and the validation of the layer's settings.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use einmal::__private::log_early;
 use einmal::__private::{Endpoint, monitor_routes};
@@ -41,8 +40,6 @@ pub(crate) struct Route {
     pub(crate) handler_permits: Semaphore,
     /// Permits for requests that wait for a result (`max_waiting`).
     pub(crate) waiter_permits: Semaphore,
-    /// Whether the warning about writes that were committed with an error response has been logged.
-    pub(crate) has_warned_of_commit: AtomicBool,
 }
 
 impl Route {
@@ -104,7 +101,7 @@ impl Route {
             return Err(InvalidSetting::new("max_response_body", problem));
         }
         let settings = Settings::new(prefix.clone())
-            .with_defaults(config.defaults)
+            .with_defaults(&einmal::defaults::Defaults::RECOMMENDED)
             .policy(config.policy(max_response).build()?)
             .clock(Arc::clone(&config.clock))
             .mode(config.mode.clone());
@@ -120,7 +117,6 @@ impl Route {
             claim_permits: Semaphore::new(MAX_CLAIMS_IN_FLIGHT),
             handler_permits: Semaphore::new(config.max_running),
             waiter_permits: Semaphore::new(config.max_waiting),
-            has_warned_of_commit: AtomicBool::new(false),
             shared_scope: prefix,
             config,
         })

@@ -3,17 +3,16 @@
 //! This is separate from the response policy, so that an error response can be replayed without the writes that
 //! preceded the error.
 //!
-//! Invariant: Under `Writes::RollBack`, an error response is stored without its handler's writes and messages.
+//! Invariant: By default, an error response is stored without its handler's writes and messages.
 //! Tested by `error_response_is_replayed_without_its_writes_and_messages`.
 
 use std::fmt;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use einmal::{Effect, StoreError, StoreErrorKind};
 use http::{StatusCode, response};
 
-use crate::config::IdempotencyLayerBuilder;
+use crate::config::{Config, IdempotencyLayerBuilder};
 use crate::inbox::PendingWrites;
 use crate::route::Route;
 use crate::timeout::with_timeout;
@@ -47,12 +46,17 @@ impl IdempotencyLayerBuilder {
     /// Sets what happens to a handler's [`Inbox`](crate::Inbox) writes and [messages](Self::outbox) if its response
     /// is stored and has a 4xx or 5xx status.
     ///
-    /// Choose [`Writes::RollBack`], so that a handler that fails halfway leaves nothing behind. Without this setting,
-    /// the layer commits, and logs a warning the first time.
+    /// The default is [`Writes::RollBack`], so that a handler that fails halfway leaves nothing behind.
     #[doc(alias("rollback", "roll_back_on_error"))]
     pub const fn on_error_response(mut self, writes: Writes) -> Self {
         self.0.on_error_response = Some(writes);
         self
+    }
+}
+
+impl Config {
+    pub(crate) fn writes_of_error_response(&self) -> Writes {
+        self.on_error_response.unwrap_or(Writes::RollBack)
     }
 }
 
@@ -103,10 +107,10 @@ impl Route {
         let rolls_back = match requested {
             Some(Writes::Commit) => false,
             None if status.as_u16() < 400 => false,
-            // Boxed, so that a successful request does not pay for the size of this future.
             _ => {
-                Box::pin(self.rolls_back(&*writes, status, requested.or(self.config.on_error_response)))
-                    .await?
+                let chosen = requested.unwrap_or(self.config.writes_of_error_response());
+                // Boxed, so that a successful request does not pay for the size of this future.
+                Box::pin(self.rolls_back(&*writes, status, chosen)).await?
             }
         };
         let effect = writes.commit_effect(record.clone()).ok_or(NotStored::StillWriting)?;
@@ -122,26 +126,15 @@ impl Route {
         &self,
         writes: &dyn PendingWrites,
         status: StatusCode,
-        chosen: Option<Writes>,
+        chosen: Writes,
     ) -> Result<bool, NotStored> {
         match (self.check_writes(writes).await, chosen) {
             (Err(error), _) if is_store_failure(&error) => Err(NotStored::StoreFailed(error)),
-            (_, Some(Writes::RollBack)) => Ok(true),
+            (_, Writes::RollBack) => Ok(true),
             (Err(_), _) if status.is_server_error() => Err(NotStored::MayBeTemporary),
             // The handler has caught an error such as a unique violation, and nothing can be committed any more.
             (Err(_), _) => Ok(true),
-            (Ok(()), Some(Writes::Commit)) => Ok(false),
-            (Ok(()), None) => {
-                if !writes.is_empty() && !self.has_warned_of_commit.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(
-                        scope = %self.label,
-                        %status,
-                        "a handler responded with an error, but its writes and messages are committed; set \
-                         `on_error_response(Writes::RollBack)` on the layer, or `Writes::Commit` if that is intended"
-                    );
-                }
-                Ok(false)
-            }
+            (Ok(()), Writes::Commit) => Ok(false),
         }
     }
 

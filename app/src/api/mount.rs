@@ -58,7 +58,7 @@ impl Api {
         }
         let layer = wiring.clock.clone().into_iter().fold(layer, IdempotencyLayerBuilder::clock);
         let layer = changes.into_iter().fold(layer, |layer, change| change(layer));
-        let layer = layer.in_service(wiring.defaults, wiring.outbox.as_ref());
+        let layer = layer.add_outbox(wiring.outbox.as_ref());
         let (routes, layer) = match (accept, operations_path) {
             (Some(accept), path) => add_operations(router, layer, accept, path, wiring)?,
             (None, Some(_)) => return Err(InvalidSetting::new("operations_at", "needs `long_running`")),
@@ -115,11 +115,10 @@ fn add_operations(
     let path = path.or_else(|| Some(accept.operations().parse::<Uri>().ok()?.path().to_owned()));
     let scope = format!("http:{}", accept.name());
     let Accepting { routes, layer, operations, worker } = layer.build_accepting_with(
-        accept,
+        accept.in_service(),
         |layer| router.route_layer(layer),
         |worker| {
-            // With a breaker, the failing requests of one caller would delay those of all others.
-            let mut worker = wiring.with_defaults(worker).circuit_breaker(None).durable_retries(None);
+            let mut worker = wiring.with_defaults(worker);
             let overrides = wiring.variables.overrides(&scope, worker.resolve_code(), PartKind::Operations);
             let worker = worker.with_overrides(overrides);
             wiring.traces.into_iter().fold(worker, |worker, traces| worker.on_span(traces.on_delivery))

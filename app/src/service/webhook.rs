@@ -89,7 +89,7 @@ type BuildAccepting = dyn FnOnce(WebhookReceiverBuilder, &Wiring) -> Result<(Web
 fn waiting(path: String, receiver: WebhookReceiverBuilder, build: Box<BuildWaiting>) -> BuildPart {
     mount(path, receiver, move |receiver, wiring, path| {
         let overrides = |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::WaitingWebhook);
-        let receiver = build(receiver.with_defaults(wiring.defaults, overrides))?;
+        let receiver = build(receiver.with_overrides(overrides))?;
         wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
         Ok(receiver)
     })
@@ -104,7 +104,7 @@ fn accepting(
     mount(path, receiver, move |receiver, wiring, path| {
         let overrides =
             |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::AcceptedWebhook);
-        let receiver = receiver.with_defaults(wiring.defaults, overrides);
+        let receiver = receiver.with_overrides(overrides);
         let (receiver, worker) = build(receiver, wiring)?;
         let health = worker.health().clone();
         let stop = wiring.stop_serving.clone();
@@ -122,7 +122,7 @@ where
     B: Send + 'static,
 {
     Box::new(move |wiring| {
-        receiver = receiver.add_outbox(wiring.outbox.as_ref(), wiring.defaults);
+        receiver = receiver.add_outbox(wiring.outbox.as_ref());
         receiver = wiring.clock.clone().into_iter().fold(receiver, WebhookReceiverBuilder::clock);
         if let Some(traces) = wiring.traces {
             receiver = receiver.add_span_hook(move |span, delivery| {

@@ -54,14 +54,7 @@ async fn second_policy_adds_to_the_first_or_is_reported() {
     assert_count(&recommended, "time_limit=1h max_attempts=7", 3);
     assert_count(&recommended, "circuit_breaker=false durable_retries=true retry_period=63s retention=8d", 1);
     assert_count(&recommended, "no effect", 0);
-    assert_count(&released, "settings=[\"max_attempts\"]", 3);
-    for expected in [
-        "true durable_retries=false retention=1d time_limit=1h max_attempts=5",
-        "max_attempts=30",
-        "max_attempts=1000",
-    ] {
-        assert_count(&released, expected, 1);
-    }
+    assert_count(&released, "true durable_retries=false retention=1d time_limit=1h max_attempts=5", 1);
 }
 
 #[tokio::test]
@@ -69,10 +62,10 @@ async fn stripe_ids_outlast_manual_resends_unless_a_retention_is_set() {
     let stripe = Provider::stripe(["whsec_test"]).unwrap();
     let two_days = Policy::builder().retention(48 * HOUR).build().unwrap();
     for (provider, policy, expected) in [
-        (stripe.clone(), Policy::default(), ["7d", "31d"]),
+        (stripe.clone(), Policy::default(), ["31d", "31d"]),
         (stripe.clone(), two_days, ["2d", "2d"]),
         (stripe.repeats_for(15 * 24 * HOUR), Policy::default(), ["16d", "16d"]),
-        (Provider::github(["secret"]).unwrap(), Policy::default(), ["7d", "8d"]),
+        (Provider::github(["secret"]).unwrap(), Policy::default(), ["8d", "8d"]),
     ] {
         let receiver = |name| WebhookReceiver::builder(provider.clone(), name).policy(policy);
         let logs = logs(|service, _| {

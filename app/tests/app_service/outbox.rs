@@ -42,14 +42,11 @@ async fn publisher_sends_to_a_destination_that_is_added_later() {
 }
 
 #[tokio::test]
-async fn limits_of_a_webhook_receiver_apply_only_under_the_builder() {
-    let store = MemoryStore::default;
-    for (service, applies) in [(Service::new(store()), false), (Service::builder(store()), true)] {
-        // An invalid limit prevents the start only if it applies.
-        let own = Outbox::new(["remote"]).destination("out", Bound { messages: 0, bytes: 1 });
-        let service = service.webhook("/w", receiver("w").outbox(own), handler(forward));
-        let service = service.destination("out", Collect::default()).serve(listener().0, Router::new());
-        let result = service.run_until(async {}).await;
-        assert_eq!(result.is_err(), applies, "{result:?}");
-    }
+async fn limits_of_a_webhook_receiver_take_precedence_over_those_of_its_service() {
+    // An invalid limit prevents the start only if it applies.
+    let own = Outbox::new(["remote"]).destination("out", Bound { messages: 0, bytes: 1 });
+    let service =
+        Service::builder(MemoryStore::default()).webhook("/w", receiver("w").outbox(own), handler(forward));
+    let service = service.destination("out", Collect::default()).serve(listener().0, Router::new());
+    service.run_until(async {}).await.unwrap_err();
 }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use einmal::MemoryStore;
 use einmal_fuzz::{reached, seeds};
-use einmal_http::{Fingerprints, IdempotencyLayer, Operation, REPLAYED};
+use einmal_http::{IdempotencyLayer, Operation, REPLAYED};
 use http::header::CONTENT_TYPE;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -40,7 +40,7 @@ impl<B> Service<Request<B>> for EchoKey {
 
 pub(crate) async fn check(text: &[u8], edit: &Edit<'_>) {
     let builder = IdempotencyLayer::builder(MemoryStore::default()).unscoped();
-    let layer = builder.fingerprint(Fingerprints::default().without_boundary()).build().unwrap();
+    let layer = builder.build().unwrap();
     let send = async |request: &Request<Bytes>| {
         layer.layer(EchoKey).call(request.clone().map(Full::new)).await.unwrap()
     };

@@ -212,7 +212,7 @@ impl Accept {
 
     /// Runs the handler up to `attempts` times (1 to 1,000), until it returns a response that the [response
     /// policy](crate::ResponsePolicy) selects. The last attempt's response is final in any case. The default is one
-    /// attempt.
+    /// attempt. Operations have neither durable retries nor a circuit breaker.
     ///
     /// If the policy does not select a response and the handler's inbox had lost its connection to the store, the
     /// handler runs again even without this setting, unless the route has `recover` or `OnUnknown::Park`.
@@ -258,6 +258,13 @@ impl Accept {
     #[must_use]
     pub fn operations(&self) -> &str {
         self.base.trim()
+    }
+
+    /// For `einmal-app`: responds immediately, unless [`respond`](Self::respond) is set.
+    #[doc(hidden)]
+    pub fn in_service(mut self) -> Self {
+        self.respond.get_or_insert(Respond::AtOnce);
+        self
     }
 
     /// Returns whether an interrupted run needs special handling, rather than simply running again.
@@ -341,9 +348,6 @@ impl IdempotencyLayerBuilder {
             ));
         }
         InvalidSetting::unless_within("max_request_body", &config.max_request, 0..=super::MAX_BODY)?;
-        if config.defaults.operations_respond_immediately {
-            accept.respond.get_or_insert(Respond::AtOnce);
-        }
         accept.headers.push(config.header.clone());
 
         let store = Arc::clone(&config.store);
@@ -354,11 +358,12 @@ impl IdempotencyLayerBuilder {
             (accept.attempts + if accept.recover.is_some() { RECOVER_ATTEMPTS } else { 0 }).min(1000);
         let policy = config.policy(route.max_response).max_attempts(attempts).backoff(accept.backoff);
         let policy = policy.time_limit(accept.time_limit).on_unknown(accept.on_unknown).build()?;
+        let worker = jobs.worker().with_defaults(&einmal::defaults::Defaults::RECOMMENDED).policy(policy);
         // A request that is queued behind long-running handlers is not a stall.
-        let worker = jobs
-            .worker()
-            .policy(policy)
-            .worker(WorkerConfig { stalled_after: Duration::MAX, ..accept.worker });
+        let worker = worker.worker(WorkerConfig { stalled_after: Duration::MAX, ..accept.worker });
+        // Only `Accept::retries` decides the retries. With a breaker, the failing requests of one caller would delay
+        // those of all others.
+        let worker = worker.durable_retries(None).circuit_breaker(None);
         let mut worker = config.outbox.clone().into_iter().fold(configure(worker), JobWorkerBuilder::outbox);
 
         let addresses = Addresses::new(&accept.base, config, jobs.name())?;

@@ -94,8 +94,6 @@ pub struct Provider {
     pub(crate) received: Answer,
     /// How long the sender keeps redelivering an event.
     pub(crate) repeats_for: Duration,
-    /// How long a person can still resend an event, if a service retains the IDs for that long by default.
-    pub(crate) manual_resends_for: Option<Duration>,
     /// Whether the sender redelivers after a 503.
     pub(crate) comes_back: bool,
     pub(crate) max_body: usize,
@@ -130,7 +128,7 @@ impl fmt::Debug for Provider {
 impl Provider {
     /// Creates a provider for Stripe, from the endpoint's `whsec_…` secrets. The event ID is the body's `id`.
     ///
-    /// Under `Service::builder`, IDs are retained for 31 days by default, because Stripe allows a manual resend for 30.
+    /// IDs are retained for 31 days by default, because Stripe allows a manual resend for 30.
     ///
     /// Stripe can create two events for one change. If that matters, compare the objects that the events refer to.
     ///
@@ -147,7 +145,7 @@ impl Provider {
             )?;
             Ok(Verified::Event(webhook.id_at("/id")))
         })?;
-        Ok(Self { manual_resends_for: Some(30 * DAY), ..stripe })
+        Ok(stripe.repeats_for(30 * DAY))
     }
 
     /// Creates a provider for GitHub. The event ID consists of `x-github-hook-id` and `x-github-delivery`.
@@ -259,7 +257,6 @@ impl Provider {
             tolerance: Duration::from_secs(300),
             received: Answer::empty(StatusCode::OK),
             repeats_for: 3 * DAY,
-            manual_resends_for: None,
             comes_back: true,
             max_body: 1 << 20,
             body_as_id: false,

@@ -327,7 +327,7 @@ fn presets_have_the_expected_retry_behaviour_and_limits() {
     let url = "https://a.example/hook";
     let key = "58".to_owned() + &"66".repeat(31);
     for (provider, comes_back, result_content_type, hours, mib) in [
-        (Provider::stripe(["a"]), true, false, 72, 1),
+        (Provider::stripe(["a"]), true, false, 30 * 24, 1),
         (Provider::standard_webhooks(["a"]), true, false, 76, 1),
         (Provider::github(["a"]), false, false, 72, 25),
         (Provider::shopify(["a"]), true, false, 4, 1),

@@ -10,7 +10,6 @@ use einmal::{FjallConfig, FjallStore, MemoryStore, Mode, SledConfig, SledStore, 
 use einmal_http::{
     Accept, Accepting, DoNotKeep, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, ResponsePolicy, Writes,
 };
-use einmal_test_support::logs::Logs;
 use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
@@ -58,7 +57,7 @@ async fn assert_errors_roll_back<S: TransactionalStore<Tx = SledTx> + Clone>(
     let mut committed = 0;
     for way in ["claimed", "accepted", "observe", "off"] {
         let layer = IdempotencyLayer::builder_in_tx(store.clone()).responses(ResponsePolicy::Everything);
-        let server = start::<S>(layer.on_error_response(Writes::RollBack), way).await;
+        let server = start::<S>(layer, way).await;
         for (body, commits) in
             [("404", 0), ("500", 0), ("201", 1), ("303", 1), ("402-commit", 1), ("200-undo", 0)]
         {
@@ -85,7 +84,7 @@ async fn error_response_is_replayed_without_its_writes_and_messages() {
 #[tokio::test]
 async fn route_without_a_transaction_sends_with_an_error_only_on_request_and_only_once() {
     let store = MemoryStore::default();
-    let layer = IdempotencyLayer::builder(store.clone()).on_error_response(Writes::RollBack);
+    let layer = IdempotencyLayer::builder(store.clone());
     let server = start::<SledStore>(layer, "plain").await;
     // The default policy would not store a 409.
     for (body, is_stored, sent) in
@@ -99,20 +98,18 @@ async fn route_without_a_transaction_sends_with_an_error_only_on_request_and_onl
 }
 
 #[tokio::test]
-async fn commit_with_an_error_response_warns_once_unless_it_was_chosen() {
-    for (name, chosen, expected) in [("unset", None, 1), ("chosen", Some(Writes::Commit), 0)] {
-        let warnings = || Logs::warnings().count(&["on_error_response(Writes::RollBack)", name]);
-        let store = MemoryStore::default();
-        let layer = IdempotencyLayer::builder(store.clone());
+async fn debit_before_a_404_is_committed_only_on_request() {
+    for (chosen, committed) in [(None, 0), (Some(Writes::RollBack), 0), (Some(Writes::Commit), 1)] {
+        let directory = tempfile::tempdir().unwrap();
+        let store = SledStore::open(SledConfig::new(directory.path()).unwrap()).await.unwrap();
+        let layer = IdempotencyLayer::builder_in_tx(store.clone());
         let layer = chosen.into_iter().fold(layer, IdempotencyLayerBuilder::on_error_response);
-        let server = start::<SledStore>(layer, name).await;
-        assert_eq!(warnings(), 0);
-        for (body, total) in
-            [("200", 0), ("400-early", 0), ("402-commit", 0), ("404", expected), ("422", expected)]
-        {
-            fetch(server, post("/", body, body)).await;
-            assert_eq!(warnings(), total, "{name} {body}");
+        let server = start::<SledStore>(layer, "claimed").await;
+        for is_replayed in [false, true] {
+            let reply = fetch(server, post("/", "k1", "404")).await;
+            assert_eq!((reply.status.as_u16(), reply.is_replayed()), (404, is_replayed));
         }
-        assert_eq!(outbox_messages(&store).await.len(), 4);
+        let debits = store.view("debits").unwrap().len().unwrap();
+        assert_eq!((debits, outbox_messages(&store).await.len()), (committed, committed), "{chosen:?}");
     }
 }

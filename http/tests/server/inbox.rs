@@ -11,6 +11,7 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
 use einmal::{DedupKey, DedupStoreExt, MessageId, Mode, ModeSwitch, Policy, Scope, SledConfig, SledStore};
 use einmal_http::{
     IdempotencyLayer, IdempotencyLayerBuilder, Inbox, MissingKey, OnStoreError, Operation, ResponsePolicy,
+    Writes,
 };
 use einmal_testkit::ManualClock;
 use http::{Request, StatusCode};
@@ -64,7 +65,7 @@ async fn pay(work: GatedHandler, inbox: Inbox<SledStore>, has_key: bool, body: S
         }
         "is taken" => {
             inbox.roll_back().unwrap();
-            (StatusCode::UNPROCESSABLE_ENTITY, effect).into_response()
+            (StatusCode::UNPROCESSABLE_ENTITY, Extension(Writes::Commit), effect).into_response()
         }
         "goes on" => {
             let (begun, has_begun) = tokio::sync::oneshot::channel();

@@ -20,6 +20,7 @@ mod kill;
 mod layer;
 mod load;
 mod modes;
+mod multipart;
 mod nested;
 mod options;
 mod other_layers;
@@ -30,5 +31,7 @@ mod sent_ids;
 mod stalls;
 #[cfg(feature = "webhook")]
 mod webhooks;
+#[cfg(feature = "webhook")]
+mod without_service;
 
 use einmal_test_support::http as common;

@@ -11,7 +11,7 @@ use einmal::outbox::{Bound, Message, Outbox, SendError, Sender};
 use einmal::relay::Outgoing;
 use einmal::{Mode, ModeSwitch, SledConfig, SledStore};
 use einmal_http::{
-    IdempotencyLayer, IdempotencyLayerBuilder, Inbox, MissingKey, OnStoreError, ResponsePolicy,
+    IdempotencyLayer, IdempotencyLayerBuilder, Inbox, MissingKey, OnStoreError, ResponsePolicy, Writes,
 };
 use einmal_testkit::{Fault, ManualClock, Method};
 use http::{Request, StatusCode};
@@ -107,7 +107,7 @@ async fn messages_are_discarded_after_a_panic_or_an_unstored_response() {
         ("panics", Everything, 0),
         ("fails", Everything, 1),
     ] {
-        let fixture = Fixture::new(|layer| layer.responses(policy)).await;
+        let fixture = Fixture::new(|layer| layer.responses(policy).on_error_response(Writes::Commit)).await;
         fixture.work.release(10);
         assert_eq!(
             fetch(fixture.server, post("/pay", "k1", body)).await.status,
@@ -213,7 +213,7 @@ async fn count(work: GatedHandler, inbox: Inbox<SledStore>, sender: Sender, body
     if body == "is taken" {
         inbox.roll_back().unwrap();
         sender.send(message("taken").named("counted")).unwrap();
-        return StatusCode::UNPROCESSABLE_ENTITY.into_response();
+        return (StatusCode::UNPROCESSABLE_ENTITY, Extension(Writes::Commit)).into_response();
     }
     StatusCode::OK.into_response()
 }

@@ -273,6 +273,32 @@ async fn without_a_dead_letter_queue_every_redelivery_of_a_failed_event_runs() {
     assert_eq!(runs.load(Ordering::SeqCst), 21);
 }
 
+/// The sender schedules the retries, so the deadline does not end them.
+#[tokio::test]
+async fn failing_event_runs_again_after_max_age() {
+    for has_dead_letters in [false, true] {
+        let (fixture, work) = (Fixture::new(standard()).await, GatedHandler::default());
+        work.release(100);
+        let handler = move |_: Context| {
+            let work = work.clone();
+            async move { if work.run().await <= 10 { Err(Failure::retry("not yet")) } else { Ok(()) } }
+        };
+        let policy = einmal::Policy::builder().max_age(Duration::from_secs(1)).max_attempts(20);
+        let builder = WebhookReceiver::builder(standard(), "payments").clock(fixture.clock.shared());
+        let builder = builder.policy(policy.build().unwrap());
+        let builder =
+            if has_dead_letters { builder.dead_letters(fixture.dead_letters.clone()) } else { builder };
+        let receiver = builder.build(fixture.store.clone(), handler).unwrap();
+        let server = serve(Router::new().route_service("/hook", receiver)).await;
+        for _ in 0..10 {
+            assert_eq!(fetch(server, fixture.signed("msg_1", "paid")).await.code(), "handler-failed");
+            fixture.clock.advance(Duration::from_secs(12 * 3600));
+        }
+        assert_eq!(fetch(server, fixture.signed("msg_1", "paid")).await.status, StatusCode::OK);
+        assert!(fixture.dead_letters.published().is_empty());
+    }
+}
+
 /// Each signature costs a hash of the whole body, and anyone can send signatures.
 #[tokio::test]
 async fn only_the_first_eight_signatures_are_checked() {

@@ -100,13 +100,17 @@ impl<D: Driver> Fixture<D> {
 }
 
 fn rolling_back(layer: IdempotencyLayerBuilder) -> IdempotencyLayerBuilder {
-    layer.responses(ResponsePolicy::Everything).on_error_response(Writes::RollBack)
+    layer.responses(ResponsePolicy::Everything)
+}
+
+fn committing(layer: IdempotencyLayerBuilder) -> IdempotencyLayerBuilder {
+    layer.on_error_response(Writes::Commit)
 }
 
 async fn client_and_its_retry_get_the_response_to_a_caught_error<D: Driver>() {
     let Some(fixture) = Fixture::<D>::new(Isolation::ReadCommitted).await else { return };
-    let default = fixture.routes(|layer| layer);
-    for routes in [&default, &fixture.accepting_routes()] {
+    let commits = fixture.routes(committing);
+    for routes in [&fixture.routes(|layer| layer), &commits, &fixture.accepting_routes()] {
         for sql in [TAKEN, DEFERRED] {
             assert_eq!(fixture.post_twice(routes, 422, sql).await, "422, 422 replayed", "{sql}");
         }
@@ -115,13 +119,13 @@ async fn client_and_its_retry_get_the_response_to_a_caught_error<D: Driver>() {
         fixture.post_twice(&fixture.routes(|layer| layer.mode(Mode::Off)), 422, TAKEN).await,
         "422, 422"
     );
-    let everything = fixture.routes(|layer| layer.responses(ResponsePolicy::Everything));
+    let everything = fixture.routes(|layer| committing(layer).responses(ResponsePolicy::Everything));
     assert_eq!(fixture.post_twice(&everything, 500, TAKEN).await, "500, 500");
     fixture.assert_committed(0).await;
 
-    // A savepoint keeps the transaction usable, so the default commits it.
+    // A savepoint keeps the transaction usable, so it can be committed.
     let recovers = format!("SAVEPOINT s\n{TAKEN}\nROLLBACK TO s");
-    assert_eq!(fixture.post_twice(&default, 422, &recovers).await, "422, 422 replayed");
+    assert_eq!(fixture.post_twice(&commits, 422, &recovers).await, "422, 422 replayed");
     fixture.assert_committed(1).await;
 }
 

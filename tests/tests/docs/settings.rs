@@ -269,7 +269,7 @@ fn queues(page: &mut Page) {
 }
 
 fn route_builder() -> IdempotencyLayerBuilder {
-    IdempotencyLayer::builder(MemoryStore::default()).in_service(&DEFAULTS, Some(&Outbox::new(["receipts"])))
+    IdempotencyLayer::builder(MemoryStore::default()).add_outbox(Some(&Outbox::new(["receipts"])))
 }
 
 fn route_in_service() -> Fields {
@@ -299,9 +299,9 @@ fn routes(page: &mut Page) {
 }
 
 fn long_operations(page: &mut Page) {
-    let accept = Fields::of(&Accept::new("exports", "/operations"));
+    let accept = Fields::of(&Accept::new("exports", "/operations").in_service());
     page.table("Accept")
-        .row("respond", either(DEFAULTS.operations_respond_immediately, "AtOnce", "WhenDone"))
+        .row("respond", accept.text("respond"))
         .row("retry_after", accept.time("retry_after"))
         .row("time_limit", accept.time("time_limit"))
         .row("limits", accept.count("handlers") + " handlers")

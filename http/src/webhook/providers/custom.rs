@@ -105,11 +105,11 @@ impl Provider {
 
     /// Sets the sender's retry window: how long it keeps redelivering an event. The default for a custom provider is
     /// 30 days. Unless the receiver's [policy](crate::webhook::WebhookReceiverBuilder::policy) sets a retention, the
-    /// retention is one day longer than this window, and at least 7 days.
+    /// retention is one day longer than this window, and at least 8 days.
     #[doc(alias = "retry_window")]
     #[must_use]
     pub const fn repeats_for(mut self, time: Duration) -> Self {
-        (self.repeats_for, self.manual_resends_for) = (time, None);
+        self.repeats_for = time;
         self
     }
 

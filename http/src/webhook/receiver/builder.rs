@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use einmal::__private::{ErasedIdempotent, build_worker, monitor_webhook};
-use einmal::defaults::{self, Defaults};
+use einmal::defaults;
 use einmal::format::Format;
 use einmal::jobs::{JobDecoder, JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
@@ -49,7 +49,6 @@ impl WebhookReceiver {
             on_span: None,
             on_reject: None,
             policy: Policy::default(),
-            defaults: &Defaults::BUILDERS,
             overrides: Overrides::default(),
             dead_letters: None,
             mode: None,
@@ -107,7 +106,6 @@ pub struct WebhookReceiverBuilder {
     on_span: Option<OnSpan>,
     pub(super) on_reject: Option<OnReject>,
     policy: Policy,
-    defaults: &'static Defaults,
     overrides: Overrides,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: Option<ModeSwitch>,
@@ -144,11 +142,10 @@ impl WebhookReceiverBuilder {
     ///
     /// In `wait` mode, the default is that of [`Policy`] without a backoff, because the sender has its own. Without
     /// [`dead_letters`](Self::dead_letters), the default failure and crash limits are at their maximum. For `accept`
-    /// mode, see [`build_accepting`](Self::build_accepting).
+    /// mode, see [`build_accepting`](Self::build_accepting). `max_age` ends the retries of an error only in that mode.
     ///
-    /// Unless the policy sets a retention, the retention outlasts the sender's redeliveries: 7 days in general, 8 for
-    /// CloudEvents, Meta and Pub/Sub, and 31 for Adyen and custom providers. Under `Service::builder`, it is at least
-    /// 8 days, and 31 for Stripe.
+    /// Unless the policy sets a retention, the retention outlasts the sender's redeliveries: 8 days in general, and
+    /// 31 for Stripe, Adyen and custom providers.
     pub fn policy(mut self, policy: Policy) -> Self {
         self.policy = policy.after(self.policy);
         self
@@ -299,9 +296,9 @@ impl WebhookReceiverBuilder {
     /// in one atomic write. The returned worker runs `handler` afterwards, in no particular order unless the events
     /// have an [ordering key](Self::ordering_key).
     ///
-    /// Unless the [`policy`](Self::policy) says otherwise, an event gets 30 attempts, up to an hour apart. Under
-    /// `einmal_app::Service::builder`, it is retried for 18 hours instead. Unless
-    /// [`dead_letters`](Self::dead_letters) is set, dead letters [stay in the
+    /// Unless the [`policy`](Self::policy) says otherwise, a failing event is retried for 18 hours. Without
+    /// [durable retries](Self::durable_retries), it gets 30 attempts, up to an hour apart, and the worker has a
+    /// circuit breaker. Unless [`dead_letters`](Self::dead_letters) is set, dead letters [stay in the
     /// store](einmal::jobs::Jobs::dead_letters).
     ///
     /// # Errors
@@ -331,10 +328,7 @@ impl WebhookReceiverBuilder {
 
     /// For `einmal-app`: adds the outbox of a service to the receiver's own.
     #[doc(hidden)]
-    pub fn add_outbox(mut self, outbox: Option<&Outbox>, defaults: &Defaults) -> Self {
-        if outbox.is_some() && !defaults.prefers_webhook_outbox {
-            self.outbox = self.outbox.map(Outbox::names_only);
-        }
+    pub fn add_outbox(mut self, outbox: Option<&Outbox>) -> Self {
         self.outbox = Outbox::merged(self.outbox.take(), outbox);
         self
     }
@@ -349,15 +343,9 @@ impl WebhookReceiverBuilder {
         })
     }
 
-    /// For `einmal-app`: selects the column of the table of defaults, and applies the overrides for this scope.
+    /// For `einmal-app`: applies the overrides for this scope.
     #[doc(hidden)]
-    pub fn with_defaults(
-        mut self,
-        defaults: &'static Defaults,
-        overrides: impl FnOnce(&str, InCode) -> Overrides,
-    ) -> Self {
-        self.defaults = defaults;
-        self.policy = defaults.resolve(self.policy);
+    pub fn with_overrides(mut self, overrides: impl FnOnce(&str, InCode) -> Overrides) -> Self {
         let code = InCode::new(&self.policy, self.worker.limits);
         self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint), code);
         self.policy = self.overrides.retention.into_iter().fold(self.policy, Policy::with_retention);
@@ -402,7 +390,7 @@ impl WebhookReceiverBuilder {
         let scope = self.scope()?;
         let policy = self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result));
         let settings = Settings::new(scope.clone())
-            .with_defaults(self.defaults)
+            .with_defaults(&einmal::defaults::Defaults::RECOMMENDED)
             .inbox_mode(InboxMode::ClaimFirst)
             .policy(policy)
             .identify(self.identify())
@@ -479,7 +467,8 @@ impl WebhookReceiverBuilder {
         let jobs = jobs.bound(self.bound).reserve(!self.provider.comes_back).build()?;
         let destination = self.dead_letters.clone().map_or(JobLetters::Store, JobLetters::To);
         let dead_letters = Arc::clone(self.dead_letters.get_or_insert_with(|| Arc::new(jobs.clone())));
-        let worker = jobs.worker().policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
+        let worker = jobs.worker().with_defaults(&einmal::defaults::Defaults::RECOMMENDED);
+        let worker = worker.policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
         let worker = worker.inbox_mode(InboxMode::ClaimFirst).with_overrides(self.overrides);
         let worker = worker.dead_letters(Some(destination));
         let worker = self.outbox.clone().into_iter().fold(worker, JobWorkerBuilder::outbox);
@@ -531,10 +520,8 @@ impl WebhookReceiverBuilder {
 
     /// Completes the configured policy with `default`, and with a retention that outlasts the sender's redeliveries.
     fn policy_or(&self, default: Policy) -> Policy {
-        let policy = self.defaults.resolve(self.policy).or_defaults(default);
-        let resends =
-            self.provider.manual_resends_for.filter(|_| self.defaults.__private_outlasts_manual_resends);
-        policy.or_retention(defaults::webhook_retention(resends.unwrap_or(self.provider.repeats_for)))
+        let policy = einmal::defaults::Defaults::RECOMMENDED.resolve(self.policy).or_defaults(default);
+        policy.or_retention(defaults::webhook_retention(self.provider.repeats_for))
     }
 
     fn receiver(

@@ -264,3 +264,14 @@ fn invalid_accept_settings_are_rejected_at_build() {
     assert_eq!(field(fixture.layer().max_request_body(32 << 20), accept()), "max_request_body");
     assert_eq!(field(fixture.layer(), accept().retries(0, einmal::Backoff::default())), "retries");
 }
+
+#[tokio::test]
+async fn client_waits_for_the_result_by_default() {
+    let fixture = Fixture::new();
+    let server = fixture.with_worker(Accept::new("reports", "/operations")).await;
+    let response = send(server.address, post("/reports", "k1", ""));
+    fixture.work.wait_started(1).await;
+    fixture.work.release(1);
+    let reply = fixture.drive(response).await.unwrap();
+    assert_eq!((reply.status, &*reply.body), (StatusCode::CREATED, &b"effect 1"[..]));
+}

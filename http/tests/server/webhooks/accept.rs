@@ -150,13 +150,15 @@ async fn batch_is_stored_in_one_write_and_each_event_runs_once() {
 }
 
 #[tokio::test]
-async fn failing_event_is_retried_30_times_and_dead_letters_stay_in_the_store() {
+async fn failing_event_is_retried_and_dead_letters_stay_in_the_store() {
     // Without the global subscriber, `tracing` would disable an event that another test reaches first.
     let (_, logs) = (Logs::warnings(), Logs::default());
     let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::ERROR));
-    let mut fixture =
-        AcceptFixture::new(batch_provider(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload))
-            .await;
+    let policy = einmal::Policy::builder().max_attempts(30).build().unwrap();
+    let mut fixture = AcceptFixture::new(batch_provider(), |builder| {
+        builder.fingerprint(FingerprintPolicy::RawPayload).policy(policy)
+    })
+    .await;
     let events = json!([{ "id": 1, "fails": 12 }, { "id": 2, "panics": true }, { "no": "id" }, { "id": 1, "other": "content" }]);
     for body in [events.to_string(), "no list".to_owned()] {
         assert_eq!(fixture.status(post("/hook", "none", body)).await, 204);
@@ -170,6 +172,15 @@ async fn failing_event_is_retried_30_times_and_dead_letters_stay_in_the_store() 
     // Each panic is an error of its own.
     let errors = ["ERROR", "the handler panicked", "dead letter published"].map(|text| logs.count(&[text]));
     assert_eq!(errors, [34, 30, 4], "{}", logs.text());
+}
+
+#[tokio::test]
+async fn without_durable_retries_an_event_gets_30_attempts() {
+    let mut fixture = AcceptFixture::new(batch_provider(), |builder| builder.durable_retries(None)).await;
+    assert_eq!(fixture.status(post("/hook", "none", r#"[{"id":1,"fails":100}]"#)).await, 204);
+    fixture.start_worker();
+    assert_eq!(fixture.run_until_empty().await, 0);
+    assert_eq!(fixture.jobs.dead_letters(1).await.unwrap()[0].history.failures, 30);
 }
 
 #[tokio::test]
@@ -296,13 +307,13 @@ fn settings_incompatible_with_accept_mode_are_rejected_at_build() {
 }
 
 #[tokio::test]
-async fn event_gets_thirty_attempts_unless_the_policy_sets_a_number() {
+async fn event_has_no_limit_on_attempts_unless_the_policy_sets_one() {
     let policy = einmal::Policy::builder().time_limit(Duration::from_secs(60));
     for (policy, handled) in [(policy, 1), (policy.max_attempts(5), 0)] {
         let mut fixture =
             AcceptFixture::new(batch_provider(), |builder| builder.policy(policy.build().unwrap())).await;
         fixture.start_worker();
-        assert_eq!(fixture.status(post("/hook", "none", r#"[{"id":1,"fails":6}]"#)).await, 204);
+        assert_eq!(fixture.status(post("/hook", "none", r#"[{"id":1,"fails":35}]"#)).await, 204);
         assert_eq!(fixture.run_until_empty().await, handled);
     }
 }
