@@ -59,13 +59,14 @@ pub struct Api {
     router: Router,
     changes: Vec<Change<IdempotencyLayerBuilder>>,
     outer_layers: Vec<Change<Router>>,
-    accept: Option<Accept>,
+    /// One for each call of `long_running`.
+    accepts: Vec<Accept>,
     operations_path: Option<String>,
 }
 
 impl fmt::Debug for Api {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Api").field("accept", &self.accept).finish_non_exhaustive()
+        f.debug_struct("Api").field("accept", &self.accepts.last()).finish_non_exhaustive()
     }
 }
 
@@ -76,7 +77,13 @@ impl Api {
     /// A replay skips the layers of `router`, so add authentication with [`layer`](Self::layer). Its fallback is
     /// not served: unknown paths go to the router that the service serves.
     pub fn new(router: Router) -> Self {
-        Self { router, changes: Vec::new(), outer_layers: Vec::new(), accept: None, operations_path: None }
+        Self {
+            router,
+            changes: Vec::new(),
+            outer_layers: Vec::new(),
+            accepts: Vec::new(),
+            operations_path: None,
+        }
     }
 
     /// Sets the function that names the authenticated caller, such as a tenant. A caller never gets another's
@@ -116,9 +123,9 @@ impl Api {
     }
 
     /// Stores each request, responds with 202, and runs the handler in a worker of the service. The service also
-    /// serves the URLs that clients poll. [`Accept::respond`] can let clients wait instead.
+    /// serves the URLs that clients poll. [`Accept::respond`] can let clients wait instead. Call this only once.
     pub fn long_running(mut self, accept: Accept) -> Self {
-        self.accept = Some(accept);
+        self.accepts.push(accept);
         self
     }
 

@@ -48,6 +48,8 @@ pub(crate) struct Config {
     pub(crate) missing: MissingKey,
     pub(crate) mode: ModeSwitch,
     pub(crate) scope: ScopeRule,
+    /// The calls on this builder that chose the scope, from the first call of `scope` on. Only the last has an effect.
+    pub(crate) scope_calls: usize,
     pub(crate) methods: Vec<Method>,
     pub(crate) fingerprint: Fingerprints,
     pub(crate) in_flight: InFlight,
@@ -78,7 +80,8 @@ impl fmt::Debug for IdempotencyLayerBuilder {
 
 impl From<Config> for IdempotencyLayerBuilder {
     fn from(config: Config) -> Self {
-        Self(config)
+        // The scope of a built layer has had its effect, so the new builder may replace it.
+        Self(Config { scope_calls: 0, ..config })
     }
 }
 
@@ -101,6 +104,7 @@ impl IdempotencyLayerBuilder {
             missing: MissingKey::default(),
             mode: ModeSwitch::default(),
             scope: ScopeRule::Unset,
+            scope_calls: 0,
             methods: vec![Method::POST, Method::PATCH],
             fingerprint: Fingerprints::default(),
             in_flight: InFlight::default(),
@@ -126,12 +130,16 @@ impl IdempotencyLayerBuilder {
     /// The function gets the request without its body. It copies what it needs and returns a future, which may call
     /// other services. The scope appears in logs and must be the same on every attempt, so do not use a secret or a
     /// rotating token. It must be 1 to 255 bytes of UTF-8 without control characters; otherwise the request gets 400.
+    ///
+    /// [`build`](Self::build) fails if a later call of `scope` or `unscoped` would discard the function. To give other
+    /// routes another scope, start from [`IdempotencyLayer::to_builder`].
     pub fn scope<F, Fut>(mut self, scope: F) -> Self
     where
         F: Fn(&request::Parts) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<String, NoScope>> + Send + 'static,
     {
         self.0.scope = ScopeRule::Resolver(Arc::new(move |request| Box::pin(scope(request))));
+        self.0.scope_calls += 1;
         self
     }
 
@@ -139,6 +147,7 @@ impl IdempotencyLayerBuilder {
     /// a key and its request gets another caller's response**.
     pub fn unscoped(mut self) -> Self {
         self.0.scope = ScopeRule::Unscoped;
+        self.0.scope_calls += usize::from(self.0.scope_calls > 0);
         self
     }
 

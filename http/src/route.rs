@@ -62,6 +62,11 @@ impl Route {
             let problem = "must be set, so that callers cannot read each other's responses; use `unscoped()` for an API with one caller";
             return Err(InvalidSetting::new("scope", problem));
         }
+        if config.scope_calls > 1 {
+            let problem = "would be discarded by a later call of `scope` or `unscoped`: remove one call. Removing the \
+                earlier one keeps the stored keys";
+            return Err(InvalidSetting::new("scope", problem));
+        }
         if config.inboxes.is_some() && config.on_store_error == OnStoreError::Run {
             let problem = "cannot be `Run` with `builder_in_tx`, because handlers write to the same store";
             return Err(InvalidSetting::new("on_store_error", problem));

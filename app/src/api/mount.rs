@@ -50,7 +50,13 @@ impl<S: TransactionalStore + Clone> Service<S> {
 
 impl Api {
     fn build(self, layer: IdempotencyLayerBuilder, wiring: &mut Wiring) -> Result<(), InvalidSetting> {
-        let Self { router, changes, outer_layers, accept, operations_path } = self;
+        let Self { router, changes, outer_layers, mut accepts, operations_path } = self;
+        let accept = accepts.pop();
+        if !accepts.is_empty() {
+            let problem = "is called twice, which would discard the queue and the retries of the first `Accept`: \
+                remove one call. Removing the first one keeps the stored operations";
+            return Err(InvalidSetting::new("long_running", problem));
+        }
         // Neither authentication nor idempotency would cover a fallback.
         let router = router.reset_fallback();
         if !router.has_routes() {

@@ -172,6 +172,11 @@ async fn mistakes_are_refused_at_start() {
         (Api::new(Router::new()), "at least one route"),
         (Api::new(Router::new().route("/b", post(async || ()))), "`unscoped()`"),
         (api_at("/b").operations_at("/polls"), "needs `long_running`"),
+        (api_at("/b").scope(caller::caller).unscoped(), "scope would be discarded"),
+        (
+            long("/b", "b", "/others").long_running(Accept::new("c", "/others")),
+            "long_running is called twice",
+        ),
         (long("/b", "a", "/others"), "its own name"),
         (long("/b", "b", "/v1/operations").operations_at("/operations/"), "its own path"),
         (long("/b", "b", "/"), "a fixed path"),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use einmal::jobs::{JobWorkerBuilder, Jobs};
 use einmal::outbox::Bound;
 use einmal::worker::{Limits, WorkerConfig};
-use einmal::{Backoff, Failure, InvalidSetting, OnUnknown, Recovered};
+use einmal::{Backoff, Failure, InvalidSetting, OnUnknown, PolicyBuilder, Recovered};
 use futures_util::future::BoxFuture;
 use http::{HeaderName, Request, Response, request};
 use http_body_util::Full;
@@ -102,7 +102,7 @@ pub struct Accept {
     pub(super) headers: Vec<HeaderName>,
     pub(super) caller: Option<Caller>,
     pub(super) recover: Option<Arc<Recover>>,
-    on_unknown: OnUnknown,
+    on_unknown: Option<OnUnknown>,
     pub(super) attempts: u32,
     backoff: Backoff,
     time_limit: Duration,
@@ -140,7 +140,7 @@ impl Accept {
             headers: stored_request::DEFAULT_HEADERS.to_vec(),
             caller: None,
             recover: None,
-            on_unknown: OnUnknown::default(),
+            on_unknown: None,
             attempts: einmal::defaults::OPERATION_ATTEMPTS,
             backoff: Backoff::default(),
             time_limit: einmal::defaults::OPERATION_TIME_LIMIT,
@@ -206,7 +206,7 @@ impl Accept {
     /// [`Park`](OnUnknown::Park) forbids a second run: the operation ends as `interrupted`, unless
     /// [`recover`](Self::recover) determines the result.
     pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
-        self.on_unknown = on_unknown;
+        self.on_unknown = Some(on_unknown);
         self
     }
 
@@ -269,7 +269,7 @@ impl Accept {
 
     /// Returns whether an interrupted run needs special handling, rather than simply running again.
     pub(super) fn needs_recovery(&self) -> bool {
-        self.recover.is_some() || self.on_unknown == OnUnknown::Park
+        self.recover.is_some() || self.on_unknown == Some(OnUnknown::Park)
     }
 
     fn check(&self) -> Result<(), InvalidSetting> {
@@ -357,7 +357,8 @@ impl IdempotencyLayerBuilder {
         let attempts =
             (accept.attempts + if accept.recover.is_some() { RECOVER_ATTEMPTS } else { 0 }).min(1000);
         let policy = config.policy(route.max_response).max_attempts(attempts).backoff(accept.backoff);
-        let policy = policy.time_limit(accept.time_limit).on_unknown(accept.on_unknown).build()?;
+        let policy = accept.on_unknown.into_iter().fold(policy, PolicyBuilder::on_unknown);
+        let policy = policy.time_limit(accept.time_limit).build()?;
         let worker = jobs.worker().with_defaults(&einmal::defaults::Defaults::RECOMMENDED).policy(policy);
         // A request that is queued behind long-running handlers is not a stall.
         let worker = worker.worker(WorkerConfig { stalled_after: Duration::MAX, ..accept.worker });

@@ -101,6 +101,10 @@ pub struct Provider {
     /// JSON pointers to the fields that replace the ID from `check`.
     pub(super) id_fields: Option<Vec<String>>,
     pub(super) missing_id: MissingIdPolicy,
+    /// Whether a call of `id_from_fields` has replaced other fields.
+    has_replaced_id_fields: bool,
+    /// Whether one of `or_body_as_id` and `or_at_least_once` has replaced the other.
+    has_replaced_fallback: bool,
     strict_json: bool,
     /// The minute in which the warning about a fallback ID was last logged. See `legacy_json`.
     warned_in_minute: Arc<AtomicU64>,
@@ -262,6 +266,8 @@ impl Provider {
             body_as_id: false,
             id_fields: None,
             missing_id: MissingIdPolicy::DeadLetter,
+            has_replaced_id_fields: false,
+            has_replaced_fallback: false,
             strict_json: false,
             warned_in_minute: Arc::default(),
             has_warned_of_envelope: Arc::default(),
@@ -312,7 +318,7 @@ impl Provider {
     /// [splits the body](Webhook::events), the fields are read from each event alone.
     ///
     /// This changes the IDs, so an event that was handled earlier runs again if it is redelivered. It can't be combined
-    /// with [`or_body_as_id`](Self::or_body_as_id).
+    /// with [`or_body_as_id`](Self::or_body_as_id). Pass all fields in one call.
     ///
     /// ```
     /// # use einmal_http::webhook::Provider;
@@ -323,7 +329,9 @@ impl Provider {
     #[doc(alias("composite", "compound"))]
     #[must_use]
     pub fn id_from_fields(mut self, pointers: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
-        self.id_fields = Some(pointers.into_iter().map(|pointer| pointer.as_ref().to_owned()).collect());
+        let fields = Some(pointers.into_iter().map(|pointer| pointer.as_ref().to_owned()).collect());
+        self.has_replaced_id_fields |= self.id_fields.is_some() && self.id_fields != fields;
+        self.id_fields = fields;
         self
     }
 
@@ -332,9 +340,10 @@ impl Provider {
     /// once if there is such a rest.
     ///
     /// Two events with identical bytes then count as duplicates, and **the second is lost**. Use this only if every
-    /// body from the sender is unique.
+    /// body from the sender is unique. It does not apply to CloudEvents.
     #[must_use]
     pub const fn or_body_as_id(mut self) -> Self {
+        self.has_replaced_fallback |= matches!(self.missing_id, MissingIdPolicy::AtLeastOnce);
         (self.body_as_id, self.missing_id) = (true, MissingIdPolicy::DeadLetter);
         self
     }
@@ -343,9 +352,10 @@ impl Provider {
     /// different events have equal bodies, as Mollie's do, and let the handler fetch the current state.
     ///
     /// In `accept` mode, the event keeps its ID through retries, dead letters and redrives. In `wait` mode, each
-    /// request is a first attempt. Of this and [`or_body_as_id`](Self::or_body_as_id), the last call applies.
+    /// request is a first attempt. It can't be combined with [`or_body_as_id`](Self::or_body_as_id).
     #[must_use]
     pub const fn or_at_least_once(mut self) -> Self {
+        self.has_replaced_fallback |= self.body_as_id;
         (self.body_as_id, self.missing_id) = (false, MissingIdPolicy::AtLeastOnce);
         self
     }

@@ -149,8 +149,12 @@ fn id_sources(provider: &Provider) -> Identify {
         true => IdSource::cloud_events(),
         false => IdSource::custom(|delivery| delivery.original::<EventId>().map(|EventId(id)| id.clone())),
     };
-    let choices = "if these events have no ID, add `.or_body_as_id()` to the provider, which drops equal bodies, or \
-        `.or_at_least_once()`, which runs every delivery";
+    let choices = if provider.cloud_events {
+        "if these events have no ID, add `.or_at_least_once()` to the provider, which runs every delivery"
+    } else {
+        "if these events have no ID, add `.or_body_as_id()` to the provider, which drops equal bodies, or \
+        `.or_at_least_once()`, which runs every delivery"
+    };
     einmal::__private::with_id_choices(Identify::new([source]).or(provider.missing_id), choices)
 }
 

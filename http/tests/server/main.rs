@@ -12,6 +12,8 @@ mod client;
 mod defaults;
 #[cfg(feature = "webhook-destination")]
 mod destination;
+#[cfg(feature = "webhook")]
+mod discarded_settings;
 mod disconnects;
 mod error_responses;
 mod http2;

@@ -155,6 +155,27 @@ impl Provider {
             || self.secret_queries.iter().any(is_copied))
     }
 
+    /// Refuses a setting for IDs that has no effect. A tenant's provider is not checked, because it is built for each
+    /// request, and a refusal would then lose events instead of preventing the start.
+    pub(in crate::webhook) fn check_nothing_is_discarded(&self) -> Result<(), InvalidSetting> {
+        if self.has_replaced_id_fields {
+            let problem = "is called twice, which would discard the first fields: pass all fields in one call. \
+                Removing the first call keeps the stored IDs";
+            return Err(InvalidSetting::new("id_from_fields", problem));
+        }
+        if self.has_replaced_fallback {
+            let problem = "cannot be combined with `or_at_least_once`: remove one of them. Removing the earlier one \
+                keeps the stored IDs";
+            return Err(InvalidSetting::new("or_body_as_id", problem));
+        }
+        if self.body_as_id && self.cloud_events {
+            let problem = "has no effect on CloudEvents, which are identified by `source` and `id`: remove it, which \
+                keeps the stored IDs";
+            return Err(InvalidSetting::new("or_body_as_id", problem));
+        }
+        Ok(())
+    }
+
     pub(in crate::webhook) fn check_settings(&self) -> Result<(), InvalidSetting> {
         if self.name.contains('/') {
             return Err(InvalidSetting::new("provider", "must have a name without `/`"));

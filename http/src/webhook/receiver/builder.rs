@@ -8,7 +8,7 @@ use einmal::defaults;
 use einmal::format::Format;
 use einmal::jobs::{JobDecoder, JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
-use einmal::worker::{DurableRetries, InCode, Overrides, WorkerConfig, log_settings};
+use einmal::worker::{DurableRetries, InCode, Lanes, Overrides, WorkerConfig, log_settings};
 use einmal::{
     Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, Identify, InTx,
     InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings, SystemClock,
@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
-use super::ordering::OrderingKey;
+use super::ordering::{self, OrderingKey};
 use super::rejection::OnReject;
 use super::{
     Admission, ProcessEvent, ReceiverMode, ReceiverState, Tenants, WebhookReceiver, id_sources,
@@ -42,8 +42,8 @@ impl WebhookReceiver {
             endpoint: endpoint.into(),
             fingerprint: FingerprintPolicy::Unchecked,
             format: None,
-            ordering_key: None,
-            retries: None,
+            ordering_keys: Vec::new(),
+            retries: Vec::new(),
             outbox: None,
             recover: None,
             on_span: None,
@@ -52,8 +52,8 @@ impl WebhookReceiver {
             overrides: Overrides::default(),
             dead_letters: None,
             mode: None,
-            bound: Bound::default(),
-            worker: WorkerConfig::default(),
+            bound: None,
+            worker: None,
             clock,
             max_running: 1024,
             is_shared_across_origins: false,
@@ -98,9 +98,10 @@ pub struct WebhookReceiverBuilder {
     endpoint: String,
     fingerprint: FingerprintPolicy,
     format: Option<AnyFormat>,
-    ordering_key: Option<OrderingKey>,
-    /// `Some(None)` turns durable retries off.
-    retries: Option<Option<DurableRetries>>,
+    /// One for each call of a setter.
+    ordering_keys: Vec<OrderingKey>,
+    /// One for each call of the setter, so that the worker's builder can refuse a call that discards another.
+    retries: Vec<Option<DurableRetries>>,
     outbox: Option<Outbox>,
     recover: Option<Recover>,
     on_span: Option<OnSpan>,
@@ -109,8 +110,8 @@ pub struct WebhookReceiverBuilder {
     overrides: Overrides,
     dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: Option<ModeSwitch>,
-    bound: Bound,
-    worker: WorkerConfig,
+    bound: Option<Bound>,
+    worker: Option<WorkerConfig>,
     clock: Arc<dyn Clock>,
     max_body: usize,
     max_running: usize,
@@ -189,26 +190,27 @@ impl WebhookReceiverBuilder {
     /// A webhook from such a sender that is still refused, for example by a full store, is logged and counted as lost.
     #[doc(alias = "capacity")]
     pub const fn bound(mut self, bound: Bound) -> Self {
-        self.bound = bound;
+        self.bound = Some(bound);
         self
     }
 
-    /// Sets the worker's concurrency limits and drain time in [`accept`](Self::build_accepting) mode.
+    /// Sets the worker's concurrency limits and drain time in [`accept`](Self::build_accepting) mode. Only an
+    /// [ordering key](Self::ordering_key) orders events, so `lanes` that ask for another order are refused.
     pub const fn worker(mut self, worker: WorkerConfig) -> Self {
-        self.worker = worker;
+        self.worker = Some(worker);
         self
     }
 
     /// Uses the string or number at a JSON pointer, such as `/data/object/id`, as each event's
     /// [ordering key](Self::ordering_key). Events that have none there are unordered.
     pub fn ordering_key_at(mut self, pointer: impl Into<String>) -> Self {
-        self.ordering_key = Some(OrderingKey::Pointer { pointer: pointer.into(), has_warned: false.into() });
+        self.ordering_keys.push(OrderingKey::Pointer { pointer: pointer.into(), has_warned: false.into() });
         self
     }
 
     /// Runs events with the same [ordering key](einmal::jobs::Job::ordering_key) one at a time, in the order of their
     /// arrival. That may differ from the order in which they happened. An event for which `key` returns `None` is
-    /// unordered. This requires [`accept`](Self::build_accepting) mode.
+    /// unordered. This requires [`accept`](Self::build_accepting) mode, and a receiver can have only one ordering key.
     ///
     /// Never fail or snooze to wait for another event of the same key, because the awaited event is held meanwhile.
     ///
@@ -221,13 +223,13 @@ impl WebhookReceiverBuilder {
     /// # }
     /// ```
     pub fn ordering_key(mut self, key: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static) -> Self {
-        self.ordering_key = Some(OrderingKey::Function(Box::new(key)));
+        self.ordering_keys.push(OrderingKey::Function(Box::new(key)));
         self
     }
 
     /// Sets the worker's [durable retries](DurableRetries). This requires [`accept`](Self::build_accepting) mode.
     pub fn durable_retries(mut self, retries: impl Into<Option<DurableRetries>>) -> Self {
-        self.retries = Some(retries.into());
+        self.retries.push(retries.into());
         self
     }
 
@@ -346,7 +348,7 @@ impl WebhookReceiverBuilder {
     /// For `einmal-app`: applies the overrides for this scope.
     #[doc(hidden)]
     pub fn with_overrides(mut self, overrides: impl FnOnce(&str, InCode) -> Overrides) -> Self {
-        let code = InCode::new(&self.policy, self.worker.limits);
+        let code = InCode::new(&self.policy, self.worker.unwrap_or_default().limits);
         self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint), code);
         self.policy = self.overrides.retention.into_iter().fold(self.policy, Policy::with_retention);
         self
@@ -380,10 +382,10 @@ impl WebhookReceiverBuilder {
         handler: Arc<dyn einmal::Run>,
     ) -> Result<WebhookReceiver, InvalidSetting> {
         let problem = "requires accept mode: use `Service::accept_webhook` or `build_accepting`";
-        if self.ordering_key.is_some() {
+        if !self.ordering_keys.is_empty() {
             return Err(InvalidSetting::new("ordering_key", problem));
         }
-        if self.retries.flatten().is_some() {
+        if self.retries.iter().any(Option::is_some) {
             return Err(InvalidSetting::new("durable_retries", problem));
         }
         let max_result = store.capabilities().max_value;
@@ -407,7 +409,7 @@ impl WebhookReceiverBuilder {
             .fold(settings, |settings, Recover(recover)| settings.recover(recover));
         let settings =
             self.on_span.take().into_iter().fold(settings, |settings, OnSpan(hook)| settings.on_span(hook));
-        if self.worker != WorkerConfig::default() || self.bound != Bound::default() {
+        if self.worker.is_some() || self.bound.is_some() {
             tracing::warn!(%scope, "`worker` and `bound` have no effect outside accept mode: set `max_running` instead");
         }
         log_settings(&settings, None);
@@ -458,17 +460,18 @@ impl WebhookReceiverBuilder {
             ));
         }
         InvalidSetting::unless_within("max_body", &self.max_body, 0..=crate::accept::MAX_BODY)?;
-        self.ordering_key.iter().try_for_each(OrderingKey::check)?;
         let policy = self.policy_or(defaults::accepted_webhook(store.capabilities().max_value));
         let jobs = Jobs::builder(Arc::clone(&store), &self.endpoint)
             .prefix(self.prefix())
             .clock(Arc::clone(&self.clock));
         let jobs = if self.is_shared_across_origins { jobs.shared_across_origins() } else { jobs };
-        let jobs = jobs.bound(self.bound).reserve(!self.provider.comes_back).build()?;
+        let jobs = jobs.bound(self.bound.unwrap_or_default()).reserve(!self.provider.comes_back).build()?;
         let destination = self.dead_letters.clone().map_or(JobLetters::Store, JobLetters::To);
         let dead_letters = Arc::clone(self.dead_letters.get_or_insert_with(|| Arc::new(jobs.clone())));
         let worker = jobs.worker().with_defaults(&einmal::defaults::Defaults::RECOMMENDED);
-        let worker = worker.policy(policy).worker(self.worker).fingerprint(self.fingerprint.clone());
+        let worker = worker.policy(policy).fingerprint(self.fingerprint.clone());
+        let without_lanes = self.worker.map(|config| WorkerConfig { lanes: Lanes::default(), ..config });
+        let worker = without_lanes.into_iter().fold(worker, JobWorkerBuilder::worker);
         let worker = worker.inbox_mode(InboxMode::ClaimFirst).with_overrides(self.overrides);
         let worker = worker.dead_letters(Some(destination));
         let worker = self.outbox.clone().into_iter().fold(worker, JobWorkerBuilder::outbox);
@@ -476,7 +479,7 @@ impl WebhookReceiverBuilder {
             self.recover.take().into_iter().fold(worker, |worker, Recover(recover)| worker.recover(recover));
         let worker =
             self.on_span.take().into_iter().fold(worker, |worker, OnSpan(hook)| worker.on_span(hook));
-        let worker = self.retries.into_iter().fold(worker, JobWorkerBuilder::durable_retries);
+        let worker = self.retries.drain(..).fold(worker, JobWorkerBuilder::durable_retries);
         let worker = self.format.take().into_iter().fold(worker, |worker, format| worker.format(format.0));
         let worker = match configure {
             Some(configure) => {
@@ -495,7 +498,7 @@ impl WebhookReceiverBuilder {
             scope: scope.clone(),
             identify: self.identify(),
             fingerprint: self.fingerprint.clone(),
-            ordering_key: self.ordering_key.take(),
+            ordering_key: self.ordering_keys.pop(),
             dead_letters,
         };
         Ok((self.receiver(&scope, ReceiverMode::Accept(admission), worker.unusable_messages()), worker))
@@ -509,6 +512,8 @@ impl WebhookReceiverBuilder {
     fn scope(&self) -> Result<Scope, InvalidSetting> {
         InvalidSetting::unless_within("max_running", &self.max_running, 1..=Semaphore::MAX_PERMITS)?;
         self.provider.check_settings()?;
+        self.provider.check_nothing_is_discarded()?;
+        ordering::check(&self.ordering_keys, self.worker.unwrap_or_default().lanes)?;
         Scope::with_prefix(&self.prefix(), &self.endpoint)
             .map_err(|problem| InvalidSetting::new("endpoint", format!("is invalid: {problem}")))
     }

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use einmal::format::value_at;
+use einmal::worker::Lanes;
 use einmal::{Delivery, InvalidSetting};
 use serde_json::value::RawValue;
 
@@ -18,9 +19,27 @@ pub(super) enum OrderingKey {
     Function(Box<KeyFn>),
 }
 
+/// Refuses settings for the order that would have no effect. `Lanes::Partition` passes, because it is what a
+/// `WorkerConfig` has if its lanes are not set.
+pub(super) fn check(keys: &[OrderingKey], lanes: Lanes) -> Result<(), InvalidSetting> {
+    match (keys, lanes) {
+        ([_, _, ..], _) => {
+            let problem = "would be discarded by a later call of `ordering_key` or `ordering_key_at`: remove one call. \
+                Removing the earlier one keeps the current order";
+            Err(InvalidSetting::new("ordering_key", problem))
+        }
+        ([], Lanes::Key) | ([_], Lanes::None) => {
+            let problem = "has no effect on webhooks, which are ordered only by `ordering_key` or `ordering_key_at` in \
+                accept mode: remove it from `worker`";
+            Err(InvalidSetting::new("lanes", problem))
+        }
+        _ => keys.iter().try_for_each(OrderingKey::check),
+    }
+}
+
 impl OrderingKey {
     /// Rejects a pointer that would silently match nothing, such as `data.object.id`.
-    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
+    fn check(&self) -> Result<(), InvalidSetting> {
         let Self::Pointer { pointer, .. } = self else { return Ok(()) };
         if is_pointer(pointer) {
             return Ok(());

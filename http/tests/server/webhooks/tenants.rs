@@ -260,7 +260,7 @@ fn without_ids() -> Provider {
 #[tokio::test]
 async fn equal_bodies_run_for_each_delivery_only_on_request() {
     for accepts in [false, true] {
-        let provider = without_ids().or_body_as_id().or_at_least_once();
+        let provider = without_ids().or_at_least_once();
         let endpoint = Endpoint::new(WebhookReceiver::builder(provider, "payments"), accepts);
         for _ in 0..2 {
             assert_eq!(endpoint.post("", "", "id=tr_1").await, 200);
