@@ -167,7 +167,7 @@ impl AmqpConfig {
             && let Ok(shorter) = Policy::builder().time_limit(self.limits.consumer_timeout / 10 * 9).build()
         {
             policy = policy.or_defaults(shorter);
-            self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
+            self.check_time_limit(policy.time_limit())?;
             let time_limit = policy.time_limit();
             tracing::info!(
                 ?time_limit,
@@ -175,12 +175,6 @@ impl AmqpConfig {
             );
         }
         Ok(policy)
-    }
-
-    /// The former name of [`check_time_limit`](Self::check_time_limit), which remains for compatibility.
-    #[doc(hidden)]
-    pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
-        self.check_time_limit(max_run).map_err(|error| error.renamed("max_run"))
     }
 }
 

@@ -1,15 +1,8 @@
 //! Einmal for RabbitMQ: a message is acknowledged only after its outcome is stored.
 //!
 //! **The usual way to consume from RabbitMQ is a `Service` of `einmal-app`**, with its feature `amqp`.
-//! A service also handles signals, probes and the outbox. This crate's worker builder has other defaults:
-//!
-//! | Default | `Service::builder` | `AmqpWorker::builder` |
-//! |---|---|---|
-//! | Retention of outcomes | 8 days | 24 hours |
-//! | Durable retries | On if the store is durable enough, such as sled, or PostgreSQL if the handler takes a transaction | Off |
-//! | Dead letters | In the store, and also in a dead-letter queue that you declare or name | Only in the queue `<queue>.dead-letter` |
-//!
-//! In the repository, `docs/reference/defaults.md` lists the other differences.
+//! A service also handles signals, probes and the outbox. This crate's worker builder has the same defaults,
+//! except that its dead letters go to the queue `<queue>.dead-letter` instead of the store.
 //!
 //! # The path of a message
 //! A task reads lapin's consumer, and passes each message to the [worker](einmal::worker) as a

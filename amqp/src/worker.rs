@@ -185,8 +185,8 @@ impl AmqpWorker {
 /// The default scope is the queue. ID sources see the property `message_id` as the header `message-id`.
 ///
 /// By default, messages are processed in no particular order ([`Lanes::None`]), because a queue with several
-/// consumers has no order to preserve. To preserve the queue's order, use [`Lanes::Partition`] with one consumer or
-/// with a [single active consumer](crate::Queues::single_active_consumer).
+/// consumers has no order to preserve. To preserve the queue's order, call `strict_partition_order`, with one consumer
+/// or with a [single active consumer](crate::Queues::single_active_consumer).
 ///
 /// If you pass your own `WorkerConfig`, set its `lanes`, because its default is [`Lanes::Partition`].
 pub type AmqpWorkerBuilder = WorkerBuilder<AmqpConfig>;

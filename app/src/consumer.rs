@@ -11,11 +11,9 @@ use einmal::worker::{
     CircuitBreaker, DurableRetries, Lanes, Limits, PauseSwitch, RateLimit, Rebuild, WorkerBuilder,
     WorkerConfig,
 };
-use einmal::{
-    DedupStore, IdSource, InboxMode, InvalidSetting, MissingIdPolicy, Mode, ModeSwitch, Policy, Scope,
-    Settings,
-};
+use einmal::{DedupStore, Identify, InboxMode, InvalidSetting, Mode, ModeSwitch, Policy, Scope, Settings};
 
+use self::ids::IdChoices;
 use crate::service::environment::PartKind;
 use crate::service::scopes::ScopeUser;
 use crate::service::wiring::{BuildPart, ErasedHandler, Wiring};
@@ -61,12 +59,11 @@ pub struct Consumer<K: Source> {
     pub(crate) source: K,
     /// The broker's destination for dead letters, in addition to the store.
     pub(crate) dead_letters: Option<K::Letters>,
-    scope: Option<String>,
-    pub(crate) id_sources: Vec<IdSource>,
-    /// The first header among `id_sources`.
-    pub(crate) id_header: Option<String>,
-    missing_id: Option<MissingIdPolicy>,
-    has_identify: bool,
+    /// The name that was passed to `subscribe`.
+    default_scope: Option<String>,
+    /// The arguments of all calls of `scope`.
+    scopes: Vec<String>,
+    pub(crate) ids: IdChoices,
     drain: Option<Duration>,
     changes: Vec<Change<K>>,
 }
@@ -94,8 +91,8 @@ impl<K: Source> Consumer<K> {
     ///
     /// A batch or a shared transaction has several keys, so a slow one delays those keys.
     ///
-    /// Of this, [`strict_partition_order`](Self::strict_partition_order) and [`lanes`](Self::lanes), the last call
-    /// applies.
+    /// A consumer has one order, so this can't be combined with [`strict_partition_order`](Self::strict_partition_order)
+    /// or [`unordered`](Self::unordered).
     #[doc(alias("order", "ordering"))]
     pub fn order_by_key(self) -> Self {
         self.configure(WorkerBuilder::order_by_key)
@@ -103,29 +100,25 @@ impl<K: Source> Consumer<K> {
 
     /// Handles each partition or queue in order even if a message fails: it blocks all later messages until it
     /// succeeds or is dead-lettered. [Durable retries](Self::durable_retries) are then off by default. If you turn them
-    /// on, a message waits in place for their period, unless you also set `overtake`.
+    /// on, a message waits in place until its deadline.
     ///
     /// New messages overtake those that wait in the store already, so let these finish before you deploy this call.
     pub fn strict_partition_order(self) -> Self {
-        self.lanes(Lanes::Partition)
+        self.configure(WorkerBuilder::strict_partition_order)
     }
 
-    /// Sets which messages are handled in order: those of a partition, those with the same key, or none. It has no
-    /// effect on jobs.
-    ///
-    /// Passing [`Lanes::Partition`] is the same as [`strict_partition_order`](Self::strict_partition_order). Prefer
-    /// [`order_by_key`](Self::order_by_key) to [`Lanes::Key`], under which records without a key are unordered and a
-    /// batch has only one key.
-    pub fn lanes(self, lanes: Lanes) -> Self {
-        self.configure(move |builder| builder.lanes(lanes))
+    /// Handles all messages concurrently, even those of one partition or key. Jobs and MQTT messages always follow their
+    /// keys, so their consumers refuse this.
+    #[doc(alias = "lanes")]
+    pub fn unordered(self) -> Self {
+        self.configure(|builder| builder.lanes(Lanes::None))
     }
 }
 
 /// # Failures and retries
 impl<K: Source> Consumer<K> {
-    /// Sets the handler's time limit, attempts, backoff and batch size, and the retention of its outcomes. Values
-    /// that the policy does not set keep their [defaults](Self#defaults), or, under `Service::builder`, the values of
-    /// an earlier policy.
+    /// Sets the handler's time limit, deadline, attempts, backoff and batch size, and the retention of its outcomes. Values
+    /// that the policy does not set keep their [defaults](Self#defaults), or the values of an earlier policy.
     #[doc(alias("retries", "retention", "timeout"))]
     pub fn policy(self, policy: Policy) -> Self {
         self.configure(move |builder| builder.policy(policy))
@@ -133,7 +126,7 @@ impl<K: Source> Consumer<K> {
 
     /// Sets the [`DurableRetries`], with which a failing message delays only its own key, or turns them off with `None`.
     ///
-    /// The store holds the only copy of a waiting message. So `Service::builder` turns them on only for jobs, an inbox,
+    /// The store holds the only copy of a waiting message. So they are on by default only for jobs, an inbox,
     /// an embedded store, and a store that loses nothing in a failover. On other stores, this call accepts the risk.
     /// They are also off by default with [`strict_partition_order`](Self::strict_partition_order), with RabbitMQ's
     /// replies, and in [your own loop](Self::from_loop).
@@ -157,8 +150,8 @@ impl<K: Source> Consumer<K> {
 
 /// # Limits
 impl<K: Source> Consumer<K> {
-    /// Sets the maximum number of concurrent handlers, from 1 to 100,000. The default is 64. Each
-    /// [lane](Self::lanes) runs one handler at a time.
+    /// Sets the maximum number of concurrent handlers, from 1 to 100,000. The default is 64. Messages that
+    /// are [ordered](Self::order_by_key) together form a lane, which runs one handler at a time.
     ///
     /// Lanes whose last handlers took 250 ms or longer together use at most seven eighths of the concurrency, so that
     /// other messages can start immediately. A concurrency below 32 has no such reserve. Unordered messages start in
@@ -248,28 +241,33 @@ impl<K: Source> Consumer<K> {
         Self {
             source,
             dead_letters: None,
-            scope: None,
-            id_sources: Vec::new(),
-            id_header: None,
-            missing_id: None,
-            has_identify: false,
+            default_scope: None,
+            scopes: Vec::new(),
+            ids: IdChoices::default(),
             drain: None,
             changes: Vec::new(),
         }
     }
 
+    /// Sets a scope that [`scope`](Self::scope) may replace.
+    #[cfg(any(feature = "amqp", feature = "mqtt", feature = "nats", feature = "sqs"))]
+    pub(crate) fn with_default_scope(mut self, scope: &str) -> Self {
+        self.default_scope = Some(scope.to_owned());
+        self
+    }
+
     /// Adds the settings that apply to a single delivery to those of a test harness.
-    pub(crate) fn apply_to(self, mut settings: Settings) -> Settings {
-        let Self { source, id_sources, missing_id, changes, .. } = self;
+    pub(crate) fn apply_to(self, settings: Settings) -> Result<Settings, InvalidSetting> {
+        let Self { source, ids, changes, .. } = self;
         let is_jobs = source.job_queue().is_some();
         let identify = settings.id_sources().clone();
-        if let Some(chosen) = ids::chosen(id_sources, missing_id) {
-            settings = settings.identify(chosen.strict_json());
+        let builder = WorkerBuilder::new(source, WorkerConfig::default()).with_settings(settings);
+        let mut builder = changes.into_iter().fold(builder, |builder, change| change(builder));
+        if let Some(chosen) = ids.resolve(builder.has_identify())? {
+            builder = builder.identify(chosen);
         }
-        let settings = WorkerBuilder::new(source, WorkerConfig::default()).apply_to(settings, |builder| {
-            changes.into_iter().fold(builder, |builder, change| change(builder))
-        });
-        if is_jobs { settings.identify(identify).mode(Mode::Enforce) } else { settings }
+        let settings = builder.into_settings()?;
+        Ok(if is_jobs { settings.identify(identify).mode(Mode::Enforce) } else { settings })
     }
 
     pub(crate) fn into_part(self, handler: ErasedHandler) -> BuildPart {
@@ -281,17 +279,13 @@ impl<K: Source> Consumer<K> {
 
     /// Builds the worker, and adds it to the service.
     fn build(self, wiring: &mut Wiring, handler: ErasedHandler) -> anyhow::Result<()> {
-        let Self {
-            source, dead_letters, scope, id_sources, missing_id, has_identify, drain, changes, ..
-        } = self;
+        let Self { source, dead_letters, default_scope, scopes, ids, drain, changes } = self;
         source.check()?;
         let name = source.describe();
         let is_jobs = source.job_queue().is_some();
         let hook = source.span_fields();
-        let identify = ids::chosen(id_sources, missing_id);
-        warn_of_unused(&name, is_jobs, scope.as_deref(), has_identify, identify.is_some());
-        let scope = scope.filter(|_| !is_jobs);
-        let declared_scope = scope.as_deref().unwrap_or(source.scope()).to_owned();
+        let declared_scope =
+            scopes.last().or(default_scope.as_ref()).map_or(source.scope(), String::as_str).to_owned();
         let drain = drain.unwrap_or(wiring.drain);
         if drain > wiring.drain {
             let problem =
@@ -299,15 +293,18 @@ impl<K: Source> Consumer<K> {
             return Err(InvalidSetting::new("drain", problem).into());
         }
 
-        let config = WorkerConfig { lanes: K::LANES, ..WorkerConfig::default() };
+        let config = WorkerConfig { lanes: source.default_lanes(), ..WorkerConfig::default() };
         let mut builder = wiring.with_defaults(WorkerBuilder::new(source, config)).drain(drain);
-        if let Some(scope) = scope {
-            let scope = Scope::new(&scope)
-                .map_err(|error| InvalidSetting::new("scope", format!("is invalid: {error}")));
-            builder = builder.scope(scope?);
+        let parse = |scope| {
+            Scope::new(scope).map_err(|error| InvalidSetting::new("scope", format!("is invalid: {error}")))
+        };
+        if let Some(scope) = default_scope.as_ref().filter(|_| scopes.is_empty()) {
+            builder = builder.with_default_scope(parse(scope)?);
+        }
+        for scope in &scopes {
+            builder = builder.scope(parse(scope)?);
         }
         if !is_jobs {
-            builder = builder.identify(identify.unwrap_or_default().strict_json());
             // A store without a queue can't hold dead letters, so they need the broker's destination.
             builder = match wiring.store.queue() {
                 Some(_) => builder.dead_letters(dead_letters).store_dead_letters(),
@@ -321,11 +318,15 @@ impl<K: Source> Consumer<K> {
             });
         }
         let mut builder = changes.into_iter().fold(builder, |builder, change| change(builder));
-        let code = builder.resolve_code();
-        let set_scope = builder.explicit_scope().filter(|_| !is_jobs);
+        match ids.resolve(builder.has_identify())? {
+            Some(chosen) => builder = builder.identify(chosen),
+            None if is_jobs || builder.has_identify() => {}
+            None => builder = builder.identify(Identify::default().strict_json()),
+        }
+        let set_scope = builder.explicit_scope();
         let overrides = wiring.variables.overrides(
             set_scope.map_or(&declared_scope, Scope::as_str),
-            code,
+            builder.lease(),
             PartKind::Consumer,
         );
         let user = ScopeUser::consumer(&name, declared_scope, set_scope, handler.type_id);
@@ -337,7 +338,7 @@ impl<K: Source> Consumer<K> {
             log_local_store(&name);
         }
         let (health, run) = K::start(worker, wiring.stop.clone());
-        wiring.scopes.add(user, &health, wiring.defaults)?;
+        wiring.scopes.add(user)?;
         wiring.add_worker(name, health, !is_jobs, run);
         Ok(())
     }
@@ -347,21 +348,6 @@ impl<K: Source> Consumer<K> {
 
 fn cannot_start(error: anyhow::Error, name: &str) -> anyhow::Error {
     error.context(format!("{name} can't start"))
-}
-
-fn warn_of_unused(name: &str, is_jobs: bool, scope: Option<&str>, has_identify: bool, has_id_settings: bool) {
-    if is_jobs && scope.is_some() {
-        tracing::warn!("`scope` has no effect on {name}: enqueue through `Jobs::in_scope` instead");
-    }
-    if is_jobs && (has_identify || has_id_settings) {
-        tracing::warn!(
-            "ID settings such as `id_at`, `id_header` and `identify` have no effect on {name}, because each job has its own ID"
-        );
-    } else if has_identify && has_id_settings {
-        tracing::warn!(
-            "ID settings such as `id_at` and `id_header` have no effect on {name}, because `identify` overrides them"
-        );
-    }
 }
 
 fn log_local_store(name: &str) {

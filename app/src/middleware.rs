@@ -30,8 +30,8 @@ use async_trait::async_trait;
 use einmal::adapt::{AttemptTimer, Batch, Effects, LookupStore, Running};
 use einmal::claim::Claim;
 use einmal::{
-    Answers, BatchHandler, BatchTxHandler, Context, DedupStore, Effect, Failure, Handler, InvalidSetting,
-    Policy, Reply, Run, TransactionalStore, TxHandler,
+    Answers, BatchHandler, BatchTxHandler, Context, DedupStore, Failure, Handler, InvalidSetting, Policy,
+    Reply, Run, TransactionalStore, TxHandler,
 };
 use futures_util::future::BoxFuture;
 use tower_layer::Layer;
@@ -252,10 +252,6 @@ pub struct LayeredRun<R, M>(Layered<R, M>);
 
 #[async_trait]
 impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.run_within(context, claim, &AttemptTimer::none()).await
-    }
-
     fn run_within<'a>(
         &'a self,
         context: Context,

@@ -13,8 +13,7 @@ use einmal::adapt::{AttemptTimer, LookupStore, NO_ROUTE, NO_TYPE, Running, with_
 use einmal::claim::Claim;
 use einmal::store::tx_capacity::TxCapacity;
 use einmal::{
-    Context, DedupStore, Effect, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore,
-    TxHandler,
+    Context, DedupStore, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore, TxHandler,
 };
 
 use self::selector::Selector;
@@ -50,7 +49,8 @@ pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
     selector: Selector,
     /// The types of the routes, in the order in which they were added.
     types: Vec<String>,
-    missing: MissingType,
+    /// What happens to a message that has no type. With `None`, it goes to the fallback.
+    missing: Option<Unknown>,
     routes: Routes,
     fallback: Fallback,
 }
@@ -81,15 +81,6 @@ pub enum Unknown {
     DeadLetter,
 }
 
-/// What a router does with a message that has no type.
-#[derive(Clone, Copy, Debug)]
-enum MissingType {
-    Fallback,
-    /// The choice for unknown types applies, unless the table of defaults says otherwise.
-    LikeUnknown(Unknown),
-    Explicit(Unknown),
-}
-
 /// The start of a list of routes.
 #[derive(Clone, Debug)]
 pub struct NoRoutes;
@@ -116,7 +107,7 @@ impl Router {
         Self {
             selector,
             types: Vec::new(),
-            missing: MissingType::Fallback,
+            missing: None,
             routes: NoRoutes,
             fallback: NeedsUnknownOrFallback,
         }
@@ -184,9 +175,7 @@ impl<Routes> Router<Routes> {
 
     /// Skips, retries or dead-letters all other messages.
     pub fn unknown(mut self, unknown: Unknown) -> Router<Routes, OnUnknown> {
-        if matches!(self.missing, MissingType::Fallback) {
-            self.missing = MissingType::LikeUnknown(unknown);
-        }
+        self.missing.get_or_insert(Unknown::DeadLetter);
         let fallback =
             OnUnknown { choice: unknown, selector: self.selector.clone(), first_skip: Arc::new(Once::new()) };
         self.fallback(fallback)
@@ -197,11 +186,11 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
     /// Skips, retries or dead-letters the messages that have no type, for example because their producer has renamed
     /// the field. Choose [`Unknown::DeadLetter`] unless you expect such messages, so that you can redrive them.
     ///
-    /// That is the default under [`Service::builder`](crate::Service::builder), for a router without a fallback.
-    /// Otherwise, they are treated like messages of an unknown type. A tombstone always is. A skip is
+    /// That is the default, unless the router has a fallback. A tombstone is treated like a message of an unknown type.
+    /// A skip is
     /// logged, and the consumer's health is degraded while nearly all messages have no type.
     pub const fn missing_type(mut self, choice: Unknown) -> Self {
-        self.missing = MissingType::Explicit(choice);
+        self.missing = Some(choice);
         self
     }
 
@@ -230,14 +219,7 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
         let is_missing = route.is_none()
             && message_type.is_none_or(|found| found.is_empty())
             && context.delivery().data().is_some();
-        let choice = match self.missing {
-            MissingType::Fallback => None,
-            MissingType::LikeUnknown(_) if context.defaults().dead_letters_missing_type => {
-                Some(Unknown::DeadLetter)
-            }
-            MissingType::LikeUnknown(choice) | MissingType::Explicit(choice) => Some(choice),
-        };
-        match choice.filter(|_| is_missing) {
+        match self.missing.filter(|_| is_missing) {
             Some(choice) => {
                 let reason = format!("{NO_TYPE} {} (see `Router::missing_type`)", self.selector);
                 Err(choice.failure(with_hint(reason, context.delivery())))
@@ -417,10 +399,6 @@ impl RouterRun {
 
 #[async_trait]
 impl Run for RouterRun {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.run_within(context, claim, &AttemptTimer::none()).await
-    }
-
     fn run_within<'a>(
         &'a self,
         context: Context,

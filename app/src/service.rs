@@ -37,7 +37,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::Destination;
 use einmal::worker::HealthCell;
@@ -116,16 +115,7 @@ impl<S: DedupStore + Clone> Service<S> {
     /// The variables `EINMAL_CONCURRENCY`, `EINMAL_RATE_LIMIT` and `EINMAL_RETENTION` override the settings of all
     /// consumers, or of one if its scope is appended. `EINMAL_LOG_FORMAT=json` selects JSON logs.
     pub fn builder(store: S) -> Self {
-        Self { store, plan: Plan::new(&Defaults::RECOMMENDED) }
-    }
-
-    /// Use [`builder`](Self::builder) instead, unless your program relies on the defaults of version 0.1.2.
-    ///
-    /// With these, [durable retries](Consumer::durable_retries) are off, and outcomes are retained for five days on SQS,
-    /// and for one day on RabbitMQ and for jobs. `docs/reference/defaults.md` lists all differences.
-    #[doc(hidden)]
-    pub fn new(store: S) -> Self {
-        Self { store, plan: Plan::new(&Defaults::SERVICE) }
+        Self { store, plan: Plan::new() }
     }
 
     /// Runs `handler` once for each message ID of a broker's topic, stream or queue, or of a job queue.

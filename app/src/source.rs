@@ -21,8 +21,6 @@ mod tls;
 use einmal::connect::environment;
 use einmal::worker::{Adapter, HealthCell, Lanes, Summary};
 use einmal::{Delivery, InvalidSetting};
-#[cfg(any(feature = "kafka", feature = "nats"))]
-use einmal::{defaults::LOG_RETENTION, worker::Chosen};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
@@ -36,9 +34,9 @@ pub(crate) type SpanFields = Box<dyn Fn(&Span, &Delivery) + Send + Sync>;
 /// Use it as a bound, for a function that configures any consumer. Its methods are not public API. For another
 /// broker, use [`Consumer::from_adapter`](crate::Consumer::from_adapter).
 pub trait Source: Adapter<Letters: Send> + Send + 'static {
-    /// The default ordering.
+    /// Returns the default order.
     #[doc(hidden)]
-    const LANES: Lanes;
+    fn default_lanes(&self) -> Lanes;
 
     /// Returns the consumer's name in errors, logs and probes.
     #[doc(hidden)]
@@ -50,7 +48,7 @@ pub trait Source: Adapter<Letters: Send> + Send + 'static {
         None
     }
 
-    /// Checks the settings that the default scope depends on.
+    /// Checks the source's own settings, such as those that the default scope depends on.
     #[doc(hidden)]
     fn check(&self) -> Result<(), InvalidSetting> {
         Ok(())
@@ -74,12 +72,4 @@ fn system_field(system: &'static str) -> SpanFields {
     Box::new(move |span, _| {
         span.record("messaging.system", system);
     })
-}
-
-/// Applies the default retention for a broker that keeps messages after they are acknowledged.
-#[cfg(any(feature = "kafka", feature = "nats"))]
-fn with_log_retention<L>(mut chosen: Chosen<L>) -> Chosen<L> {
-    chosen.policy = chosen.policy.or_retention(LOG_RETENTION);
-    chosen.settings = chosen.settings.policy(chosen.policy);
-    chosen
 }

@@ -14,7 +14,6 @@
 
 #[cfg(feature = "sled")]
 pub use einmal::SledConfig;
-use einmal::defaults::Defaults;
 pub use einmal::{DedupStore, StoreError};
 #[cfg(feature = "postgres")]
 pub use einmal_postgres::{inbox, inbox_with};
@@ -65,7 +64,7 @@ fn embedded_config<E: einmal::store::embedded::Engine>(
     path: &std::path::Path,
 ) -> Result<einmal::store::embedded::EmbeddedConfig<E>, einmal::InvalidSetting> {
     let builder = einmal::store::embedded::EmbeddedConfig::builder(path);
-    builder.max_bytes(128 << 30).max_keys(usize::MAX).max_keys_per_scope(usize::MAX).build()
+    builder.max_bytes(128 << 30).build()
 }
 
 /// Connects to the PostgreSQL database at `url`, and creates or updates the schema `einmal` if the role may do so.
@@ -85,17 +84,4 @@ pub async fn postgres(url: impl Into<String>) -> anyhow::Result<einmal_postgres:
 #[cfg(feature = "redis")]
 pub async fn redis(url: impl AsRef<str>) -> anyhow::Result<einmal_redis::RedisStore> {
     Ok(einmal_redis::RedisStore::connect(einmal_redis::RedisConfig::new(url)?).await?)
-}
-
-pub(crate) fn apply_defaults(store: &dyn DedupStore, defaults: &Defaults) {
-    let Some(state) = store.local_state() else { return };
-    if defaults.derives_store_limits {
-        state.derive_limits();
-    }
-    if defaults.ignores_downtime {
-        state.ignore_downtime();
-    }
-    if defaults.reserves_connections {
-        state.reserve_connections();
-    }
 }

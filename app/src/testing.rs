@@ -26,7 +26,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use async_trait::async_trait;
-use einmal::defaults::{Defaults, HARNESS_BACKOFF};
+use einmal::__private::for_harness;
+use einmal::defaults::HARNESS_BACKOFF;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
 use einmal::store::LocalState;
@@ -74,6 +75,9 @@ pub enum Outcome {
 /// It finds IDs and writes to an inbox as a [`Service`](crate::Service) does, but has no circuit breaker, and no
 /// backoff unless your policy sets one. A batch handler receives one message at a time. Every method panics if the
 /// settings are invalid or the store can't be read.
+///
+/// Attempts are limited as with [durable retries](Consumer::durable_retries), so by default a failing message keeps
+/// returning [`Outcome::Retry`]. It is not stored, and holds no key.
 ///
 /// ```
 /// use einmal_app::testing::{Harness, Outcome};
@@ -128,9 +132,9 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
             handler: Mutex::new(Some(handler.into_run(&store))),
             store,
             run_id,
-            settings: Settings::new(or_panic(Scope::new(&scope)))
+            settings: for_harness(Settings::new(or_panic(Scope::new(&scope))))
                 .identify(Identify::default().strict_json())
-                .with_defaults(&Defaults::SERVICE),
+                .policy(without_backoff()),
             id_header: "message-id".to_owned(),
             destinations: BTreeSet::new(),
             dead_letters: Recorded::default(),
@@ -139,25 +143,17 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
         }
     }
 
-    /// Takes the settings of the consumer that you run in production, with the defaults of
-    /// [`Service::builder`](crate::Service::builder). Call this before the first delivery.
+    /// Takes the settings of the consumer that you run in production. Call this before the first delivery.
     ///
     /// The harness uses its format, ID sources, policy, fingerprint, modes and `recover` function, and does not
     /// connect to its broker. It keeps its own scope, and ignores the backoff and flow control.
-    ///
-    /// Attempts are limited as with [durable retries](Consumer::durable_retries), so by default a failing message keeps
-    /// returning [`Outcome::Retry`]. It is not stored, and holds no key.
     pub fn consumer<K: Source>(mut self, consumer: impl Into<Consumer<K>>) -> Self {
         let consumer = consumer.into();
-        let defaults = &Defaults::RECOMMENDED;
         match consumer.source.job_queue() {
             Some(queue) => self.destinations.extend([queue.to_owned()]),
-            None => self.id_header = consumer.id_header.clone().unwrap_or(self.id_header),
+            None => self.id_header = consumer.ids.header.clone().unwrap_or(self.id_header),
         }
-        crate::store::apply_defaults(&self.store, defaults);
-        self.settings(|settings| {
-            consumer.apply_to(settings.with_defaults(defaults)).policy(without_backoff())
-        })
+        self.settings(|settings| or_panic(consumer.apply_to(settings)).policy(without_backoff()))
     }
 
     /// Declares a destination that the handler sends to. Call this before the first delivery.
@@ -237,8 +233,7 @@ impl<S: DedupStore + Clone, R: Run> Harness<S, R> {
 
     fn idempotent(&self) -> &Idempotent<S, R> {
         self.idempotent.get_or_init(|| {
-            let mut settings =
-                self.settings.clone().or_policy(without_backoff()).dead_letters(self.dead_letters.clone());
+            let mut settings = self.settings.clone().dead_letters(self.dead_letters.clone());
             if !self.destinations.is_empty() {
                 settings = settings.outbox(Outbox::new(&self.destinations));
             }

@@ -65,7 +65,7 @@ pub(crate) struct DoctorArgs {
 }
 
 #[derive(clap::Args)]
-#[command(next_help_heading = "The worker's policy, if it differs from a Service's defaults")]
+#[command(next_help_heading = "The worker's policy, if it differs from the defaults")]
 struct WorkerArgs {
     /// How long outcomes are retained.
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse_duration)]
@@ -83,11 +83,6 @@ impl WorkerArgs {
         let policy = self.retention.into_iter().fold(Policy::builder(), PolicyBuilder::retention);
         let policy = self.max_attempts.into_iter().fold(policy, PolicyBuilder::max_attempts);
         Ok(self.time_limit.into_iter().fold(policy, PolicyBuilder::time_limit).build()?)
-    }
-
-    #[cfg(feature = "kafka")]
-    fn retention_or(&self, default: Duration) -> Result<Duration> {
-        Ok(self.policy()?.or_retention(default).rules().retention)
     }
 }
 

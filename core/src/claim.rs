@@ -20,10 +20,6 @@ pub use crate::outcome::{FailReason, Failed, Outcome, StoredResult};
 pub(crate) use record::UNTIL_OUTCOME;
 pub use record::{Counters, Ended, EndedBy, Phase, Record};
 
-// `Verb` is the name that `Transition` had in earlier versions.
-#[doc(hidden)]
-pub use self::Transition as Verb;
-
 /// A random value that identifies one claim. Every claim has a new token, which is reused only to retry a request
 /// whose response was lost. A relay also uses a token to identify itself as the holder of shard leases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

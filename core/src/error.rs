@@ -264,13 +264,6 @@ impl InvalidSetting {
         Err(Self::new(field, format!("must be between {low:?} and {high:?}, not {value:?}")))
     }
 
-    /// For adapters: returns the same error with `field` as the name of the setting.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn renamed(self, field: &'static str) -> Self {
-        Self { field, ..self }
-    }
-
     /// Returns the name of the setting.
     #[must_use]
     pub const fn field(&self) -> &'static str {

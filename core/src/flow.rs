@@ -37,7 +37,6 @@ use self::execution::batch::searches::Searches;
 use self::execution::rebuild;
 use self::outcome::retries;
 use crate::clock::Clock;
-use crate::defaults::Defaults;
 use crate::handler::Recover;
 use crate::message::identify::Identifier;
 use crate::mode::ModeSwitch;
@@ -72,7 +71,6 @@ pub(crate) struct Flow {
     // Settings.
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) policy: Policy,
-    pub(crate) defaults: &'static Defaults,
     pub(crate) mode: ModeSwitch,
     /// Whether rejected and parked messages are retried like other failures, instead of being dead-lettered.
     pub(crate) retry_rejected: bool,
@@ -106,8 +104,7 @@ pub(crate) struct Flow {
     pub(crate) pause: control::PauseState,
     /// `None` unless a circuit breaker or a rate limit is set.
     pub(crate) control: Option<Arc<control::Control>>,
-    /// `Some` if messages that must wait do so in the store.
-    pub(crate) retries: Option<retries::DurableRetries>,
+    pub(crate) retries: retries::resolve::RetrySettings,
     pub(crate) schedule: Arc<retries::schedule::Schedule>,
     pub(crate) batches: BatchState,
     pub(crate) tx: TxState,
@@ -116,6 +113,8 @@ pub(crate) struct Flow {
 /// What a flow has learnt from the calls of its batch handler.
 #[derive(Debug, Default)]
 pub(crate) struct BatchState {
+    /// Whether the user expects batches of a certain size.
+    pub(crate) has_chosen_size: bool,
     pub(crate) searches: Searches,
     pub(crate) window: Window,
 }

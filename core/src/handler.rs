@@ -249,9 +249,6 @@ impl Failure {
     ///
     /// The delay is at least 50 ms, and at most half the retention. It ends early when the message reaches the
     /// policy's [`max_age`](crate::PolicyBuilder::max_age). A message that snoozes again after that is dead-lettered.
-    ///
-    /// If a message may snooze for long, raise [`DurableRetries::period`](crate::worker::DurableRetries::period) as
-    /// well as `max_age`. After that period, about 15 s of errors dead-letter the message.
     #[must_use]
     pub const fn snooze(delay: Duration) -> Self {
         Self::from_kind(FailureKind::Snooze(delay))

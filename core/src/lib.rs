@@ -143,7 +143,6 @@ pub mod operator;
 // Runtime
 pub mod jobs;
 pub mod relay;
-mod released_names;
 pub mod worker;
 
 /// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
@@ -189,7 +188,7 @@ pub mod __private {
     pub use crate::operator::redrive::explain_redrive_wait;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
-    pub use crate::settings::{clock_of, ignore_ordering_key, warn_if_offsets_are_needed};
+    pub use crate::settings::{clock_of, for_harness, ignore_ordering_key, warn_if_offsets_are_needed};
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::config::with_test_format;
     pub use crate::store::local::closing::StoreUsers;
@@ -274,7 +273,7 @@ pub mod options {
     pub use crate::policy::{Backoff, OnExpired, OnLate, OnUnknown, PolicyBuilder};
 }
 
-// Short paths of items that are documented in a module. Released programs use them.
+// Short paths of items that are documented in a module. The documentation's examples use them.
 #[doc(hidden)]
 pub use claim::{FailReason, Failed, Outcome, StoredResult};
 #[doc(hidden)]

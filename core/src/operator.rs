@@ -106,10 +106,6 @@ pub use workers::{OpenBreaker, Report, WorkerStatus};
 
 pub use crate::logs::escape::is_unseen;
 
-// The names under which these types were first released.
-#[doc(hidden)]
-pub use self::{DeadLetterInfo as Letter, DeadLetterKind as LetterKind};
-
 /// The maximum number of concurrent store calls in [`join_calls`].
 const CONCURRENCY: usize = 32;
 

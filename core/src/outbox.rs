@@ -114,7 +114,7 @@ impl Outbox {
     }
 
     /// Sets the limit for all queues in the store together, including their dead letters. The default is ten million
-    /// messages and 10 GiB. Under `Service::builder`, that default does not count dead letters.
+    /// messages and 10 GiB. That default does not count dead letters, because only an operator removes them.
     pub const fn total(mut self, bound: Bound) -> Self {
         self.total = bound;
         self.is_total_explicit = true;
@@ -135,12 +135,6 @@ impl Outbox {
         }
         merged.trace = own.trace.or(merged.trace);
         Some(if own.is_total_explicit { merged.total(own.total) } else { merged })
-    }
-
-    /// For `einmal-app`: drops the limits and the trace function, so that those of a service apply.
-    #[doc(hidden)]
-    pub fn names_only(self) -> Self {
-        Self::new(self.destinations.into_iter().map(|(name, _)| name))
     }
 
     pub(crate) fn total_at_least(self, Bound { messages, bytes }: Bound) -> Self {

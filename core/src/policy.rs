@@ -1,21 +1,23 @@
 //! [`Policy`]: the timeouts, retry rules and limits of a handler, validated when it is built.
 
 mod expired;
-mod explicit;
+mod values;
 
 use std::time::Duration;
 
 use rand::RngExt;
 
 use crate::claim::Rules;
-use crate::error::{InvalidSetting, within};
 pub use expired::OnExpired;
-use explicit::Explicit;
-pub(crate) use explicit::Field;
+use values::{Set, Values};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3600);
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The default retention of outcomes. It outlasts the seven days for which a Kafka topic retains its messages by default.
+pub(crate) const RETENTION: Duration = Duration::from_hours(8 * 24);
+/// The delay that a handler may request even if the backoff's maximum is shorter.
+const MAX_REQUESTED_DELAY: Duration = Duration::from_secs(300);
 
 /// Exponential backoff with full jitter, so that messages that failed together are not retried together.
 ///
@@ -90,11 +92,12 @@ impl Backoff {
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnUnknown {
-    /// Run the handler again. This is the default.
+    /// Run the handler again. This is the default without a recovery function.
     #[default]
     RunAgain,
     /// Dead-letter the message with the reason `parked`. The detail is "interrupted: outcome unknown". For a
-    /// [late](OnLate::Recover) message, it is "late: older than the retention".
+    /// [late](OnLate::Recover) message, it is "late: older than the retention". This is the default with a recovery
+    /// function.
     Park,
 }
 
@@ -142,147 +145,99 @@ pub enum OnLate {
 /// let settings = Settings::new(Scope::new("billing")?).policy(policy);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Policy {
-    rules: Rules,
-    explicit: Explicit,
-    time_limit: Duration,
-    backoff: Backoff,
-    max_wait: Duration,
-    max_age: Duration,
-    pipeline: usize,
-    batch: (usize, Duration),
-    shared_tx: usize,
-    only_process: bool,
-    fail_fast: Option<(u32, Duration)>,
-    on_unknown: OnUnknown,
-    on_late: OnLate,
-    on_expired: OnExpired,
-}
-
-impl Default for Policy {
-    fn default() -> Self {
-        let backoff = Backoff::default();
-        Self {
-            rules: Rules {
-                lease: Duration::from_secs(30),
-                retention: 24 * HOUR,
-                max_failures: 5,
-                max_crashes: 5,
-                max_delay: backoff.max,
-                max_result: 8 * 1024,
-            },
-            explicit: Explicit::default(),
-            time_limit: Duration::from_secs(300),
-            backoff,
-            max_wait: Duration::from_secs(5),
-            max_age: 24 * HOUR,
-            pipeline: 64,
-            batch: (100, Duration::from_millis(10)),
-            shared_tx: 1,
-            only_process: false,
-            fail_fast: None,
-            on_unknown: OnUnknown::default(),
-            on_late: OnLate::default(),
-            on_expired: OnExpired::default(),
-        }
-    }
+    /// Only the code that builds a handler or a worker reads this.
+    pub(crate) set: Set,
+    values: Values,
 }
 
 impl Policy {
     /// Returns a builder that starts from the defaults.
     pub fn builder() -> PolicyBuilder {
-        PolicyBuilder(Self::default())
-    }
-
-    /// For adapters: if the user called a setter by its old name, such as `max_run`, makes `error` use that name too.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn name_as_set(&self, error: InvalidSetting) -> InvalidSetting {
-        match error.field() {
-            "time_limit" if self.explicit.uses_old_names => error.renamed("max_run"),
-            "max_attempts" if self.explicit.uses_old_names => error.renamed("max_failures"),
-            _ => error,
-        }
+        PolicyBuilder(Set::default())
     }
 
     /// Returns the rules that are sent to the store with each claim.
     #[must_use]
     pub const fn rules(&self) -> Rules {
-        self.rules
+        let values = &self.values;
+        let is_backoff_longer = !values.backoff.max.saturating_sub(MAX_REQUESTED_DELAY).is_zero();
+        Rules {
+            lease: values.lease,
+            retention: values.retention,
+            max_failures: values.max_attempts,
+            max_crashes: values.max_crashes,
+            max_delay: if is_backoff_longer { values.backoff.max } else { MAX_REQUESTED_DELAY },
+            max_result: values.max_result,
+        }
     }
 
     /// Returns how long a handler may run.
     #[must_use]
     pub const fn time_limit(&self) -> Duration {
-        self.time_limit
+        self.values.time_limit
     }
 
     /// Returns the backoff between attempts.
     #[must_use]
     pub const fn backoff(&self) -> Backoff {
-        self.backoff
+        self.values.backoff
     }
 
     /// Returns how long a duplicate waits for the message that is running.
     #[must_use]
     pub const fn max_wait(&self) -> Duration {
-        self.max_wait
+        self.values.max_wait
     }
 
-    /// Returns the age up to which a message may snooze or wait for an unavailable dependency.
+    /// Returns the [deadline](PolicyBuilder::max_age), or else the age up to which a message may snooze by default.
     #[must_use]
     pub const fn max_age(&self) -> Duration {
-        self.max_age
+        self.values.max_age
     }
 
     /// Returns how many outcomes of a lane may be in flight to the store. That many effects of a lane can repeat
     /// after a crash.
     #[must_use]
     pub const fn pipeline(&self) -> usize {
-        self.pipeline
+        self.values.pipeline
     }
 
     /// Returns the maximum size of a [batch](crate::BatchHandler), and how long its first message waits for more.
     #[must_use]
     pub const fn batch(&self) -> (usize, Duration) {
-        self.batch
+        self.values.batch
     }
 
     /// Returns how many messages may share a transaction.
     #[must_use]
     pub const fn shared_tx(&self) -> usize {
-        self.shared_tx
-    }
-
-    /// Returns the settings of [`PolicyBuilder::fail_fast`].
-    #[must_use]
-    pub const fn fail_fast(&self) -> Option<(u32, Duration)> {
-        self.fail_fast
+        self.values.shared_tx
     }
 
     /// Returns what happens after an interrupted run whose effect is unknown.
     #[must_use]
     pub const fn on_unknown(&self) -> OnUnknown {
-        self.on_unknown
+        self.values.on_unknown
     }
 
     /// Returns what happens to a message that is older than the retention.
     #[must_use]
     pub const fn on_late(&self) -> OnLate {
-        self.on_late
+        self.values.on_late
     }
 
     /// Returns whether the user has declared that no other process uses the store.
     #[must_use]
     pub const fn only_process(&self) -> bool {
-        self.only_process
+        self.values.only_process
     }
 
     /// Returns the maximum size of a stored result, in bytes.
     #[must_use]
     pub const fn max_result(&self) -> usize {
-        self.rules.max_result
+        self.values.max_result
     }
 }
 
@@ -303,7 +258,7 @@ impl Policy {
 /// ```
 #[derive(Clone, Copy, Debug)]
 #[must_use]
-pub struct PolicyBuilder(Policy);
+pub struct PolicyBuilder(Set);
 
 impl PolicyBuilder {
     /// Sets how long a claim lives without renewal, from 1 s to 12 h. The default is 30 s. A claim is renewed after
@@ -311,80 +266,83 @@ impl PolicyBuilder {
     ///
     /// After a worker dies, a shared store blocks its keys for this long.
     pub const fn lease(mut self, lease: Duration) -> Self {
-        self.0.rules.lease = lease;
-        self.mark(Field::Lease)
+        self.0.lease = Some(lease);
+        self
     }
 
-    /// Sets how long an outcome is replayed to duplicates, from the lease up to 10 years. The default is 8 days
-    /// under `Service::builder`. Elsewhere it is 24 h, unless the source has a longer default.
+    /// Sets how long an outcome is replayed to duplicates, from the lease up to 10 years. The default is 8 days,
+    /// or longer for a webhook whose sender retries for longer.
     ///
     /// Choose more than the longest time after which your broker or its operators can redeliver a message. A later
     /// duplicate is handled as a new message.
     #[doc(alias = "ttl")]
     pub const fn retention(mut self, retention: Duration) -> Self {
-        self.0.rules.retention = retention;
-        self.mark(Field::Retention)
+        self.0.retention = Some(retention);
+        self
     }
 
-    /// Sets the number of failed attempts after which a message is dead-lettered, from 1 to 1,000. The default is 5.
+    /// Sets the number of failed attempts after which a message is dead-lettered, from 1 to 1,000. The
+    /// [deadline](Self::max_age) applies too, whichever is reached first.
     ///
-    /// With durable retries, which `Service::builder` enables if the store is safe, the default is unlimited, and the
-    /// retry period of 18 h applies instead.
-    #[doc(alias("retries", "max_failures"))]
+    /// The default is unlimited with [durable retries](crate::worker::DurableRetries), and otherwise 5.
+    #[doc(alias = "retries")]
     pub const fn max_attempts(mut self, attempts: u32) -> Self {
-        self.0.rules.max_failures = attempts;
-        self.mark(Field::MaxAttempts)
+        self.0.max_attempts = Some(attempts);
+        self
     }
 
     /// Sets the number of crashes after which a message is dead-lettered, from 1 to 1,000. The default is 5.
     pub const fn max_crashes(mut self, crashes: u32) -> Self {
-        self.0.rules.max_crashes = crashes;
-        self.mark(Field::MaxCrashes)
+        self.0.max_crashes = Some(crashes);
+        self
     }
 
     /// Sets how long a handler may run before it is cancelled, from 1 ms to 12 h. The default is 5 min. Exceeding the
     /// limit counts as a failed attempt. It must be shorter than the broker's own deadline.
-    #[doc(alias("timeout", "max_run"))]
+    #[doc(alias = "timeout")]
     pub const fn time_limit(mut self, time_limit: Duration) -> Self {
-        self.0.time_limit = time_limit;
-        self.mark(Field::TimeLimit)
+        self.0.time_limit = Some(time_limit);
+        self
     }
 
     /// Sets the [`Backoff`] between attempts. Its delays can be up to 24 h. The default grows from 1 s to 5 min.
     ///
-    /// With the durable retries of `Service::builder`, it grows to 10 min, or further while many keys wait.
+    /// With durable retries, it grows to 10 min, or further while many keys wait.
     pub const fn backoff(mut self, backoff: Backoff) -> Self {
-        self.0.backoff = backoff;
-        self.mark(Field::Backoff)
+        self.0.backoff = Some(backoff);
+        self
     }
 
     /// Sets how long a duplicate waits for the message that is running, up to 5 min. The default is 5 s. After that,
     /// the duplicate is requeued at its broker. If the broker can't requeue it, a timeout is counted and it keeps
     /// waiting.
     pub const fn max_wait(mut self, max_wait: Duration) -> Self {
-        self.0.max_wait = max_wait;
-        self.mark(Field::MaxWait)
+        self.0.max_wait = Some(max_wait);
+        self
     }
 
-    /// Sets the age up to which a message may [snooze](crate::Failure::snooze) or wait for an
-    /// [unavailable](crate::Failure::unavailable) dependency, from 1 s to 10 years. The default is 24 h. If an older
-    /// message fails in one of these ways, it is dead-lettered with the reason `parked`.
+    /// Sets the deadline, from 1 s to 10 years. A message that is older is dead-lettered when it fails, finds a
+    /// dependency [unavailable](crate::Failure::unavailable) or [snoozes](crate::Failure::snooze) again. Errors end
+    /// only after five tries, unless [`max_attempts`](Self::max_attempts) is lower. So do the outages of a message that
+    /// waits in the store.
     ///
-    /// The age counts from the message's first claim in the store, so it survives restarts. A job's age counts from
-    /// the time at which it became due. In [`Observe` and `Off`](crate::Mode), nothing is dead-lettered.
+    /// The age counts from the message's first attempt, and survives restarts. Without durable retries, a
+    /// job's age counts from the time at which it became due. Errors end at the deadline only where a worker schedules the retries, and not where a sender
+    /// or your own code does. In [`Observe` and `Off`](crate::Mode), nothing is dead-lettered.
     ///
-    /// With the durable retries of `Service::builder`, the default for an unavailable dependency is the
-    /// [retry period](crate::worker::DurableRetries::period) instead, and unlimited on sled and fjall.
+    /// By default, durable retries end after 18 hours, including the time behind earlier messages of the key, and
+    /// snoozes after 24 hours. On sled and fjall, durable retries then outlast an unavailable dependency.
+    #[doc(alias("deadline", "period"))]
     pub const fn max_age(mut self, max_age: Duration) -> Self {
-        self.0.max_age = max_age;
-        self.mark(Field::MaxAge)
+        self.0.max_age = Some(max_age);
+        self
     }
 
     /// Sets how many outcomes of an ordered lane may be in flight to the store while the next handler runs, from 1 to
     /// 4,096. The default is 64. That many effects of a lane can repeat after a crash.
     pub const fn pipeline(mut self, depth: usize) -> Self {
-        self.0.pipeline = depth;
-        self.mark(Field::Pipeline)
+        self.0.pipeline = Some(depth);
+        self
     }
 
     /// Sets the batch size and linger time of a [batch handler](crate::BatchHandler). A batch has up to `max`
@@ -393,7 +351,7 @@ impl PolicyBuilder {
     /// Duplicates are removed first, and an ordered batch comes from one partition. It has several keys with
     /// `order_by_key`, and one with `Lanes::Key`. A `Router` forms no batches.
     ///
-    /// A batch can't exceed the number of messages in flight. `Service::builder` raises `limits.deliveries`,
+    /// A batch can't exceed the number of messages in flight. A worker raises `limits.deliveries`,
     /// `limits.waiting`, RabbitMQ's `prefetch` and Kafka's `max_span` to fit `max`, unless you have set them. A limit
     /// that keeps batches from filling causes a warning. No limit is raised for a transaction of an embedded store,
     /// which is limited to 1,024 reads and writes, and to 1 MiB.
@@ -401,8 +359,8 @@ impl PolicyBuilder {
     /// Keep `time_limit` below a third of the broker's deadline, because a message can time out in its batch, in a
     /// half, and by itself.
     pub const fn batch(mut self, max: usize, wait: Duration) -> Self {
-        self.0.batch = (max, wait);
-        self.mark(Field::Batch)
+        self.0.batch = Some((max, wait));
+        self
     }
 
     /// Lets up to `max` messages that are ready at the same time share one transaction, from 1 to 32. The default is
@@ -424,90 +382,38 @@ impl PolicyBuilder {
     /// Choose a size that fits in 100 ms, because ending before half of the messages have run suspends single writes.
     /// Don't share transactions if concurrent messages update the same rows, because each deadlock costs a second.
     pub const fn shared_tx(mut self, max: usize) -> Self {
-        self.0.shared_tx = max;
-        self.mark(Field::SharedTx)
+        self.0.shared_tx = Some(max);
+        self
     }
 
-    /// Caps the backoff of an ordered lane at `wait` once `after` consecutive messages (at least 1) have exhausted
-    /// their attempts. The cap ends when a handler succeeds, and does not apply to a delay that a handler requests.
-    ///
-    /// It is off by default. It clears a run of bad messages quickly, but a downstream outage that outlasts `after`
-    /// messages then sends the backlog to the dead-letter queue.
-    pub const fn fail_fast(mut self, after: u32, wait: Duration) -> Self {
-        self.0.fail_fast = Some((after, wait));
-        self.mark(Field::FailFast)
-    }
-
-    /// Sets what happens after an interrupted run if [`recover`](crate::Settings::recover) is not set or can't
-    /// determine the result. By default, the handler runs again. [`OnUnknown::Park`] has the same cost as `recover`.
+    /// Sets what happens if it is unknown whether an interrupted run had its effect. By default, the message is parked
+    /// if a [`recover`](crate::Settings::recover) function returns `Unknown`, and runs again if there is no function.
     pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
-        self.0.on_unknown = on_unknown;
-        self.mark(Field::OnUnknown)
+        self.0.on_unknown = Some(on_unknown);
+        self
     }
 
     /// Sets what happens to a message that was [sent](crate::Delivery::sent_at) more than one retention period ago
     /// and has no stored outcome. By default, the handler runs. Jobs and redrives are never late.
     pub const fn on_late(mut self, on_late: OnLate) -> Self {
-        self.0.on_late = on_late;
-        self.mark(Field::OnLate)
+        self.0.on_late = Some(on_late);
+        self
     }
 
     /// Declares that no other process uses this shared store. A handler is then not cancelled when its lease expires
     /// during a store outage, because nothing else can run its message. The default is `false`. An embedded store
     /// always behaves this way.
     pub const fn only_process(mut self, only_process: bool) -> Self {
-        self.0.only_process = only_process;
-        self.mark(Field::OnlyProcess)
+        self.0.only_process = Some(only_process);
+        self
     }
 
     /// Sets the maximum size of a result that is stored for duplicates, in bytes. The default is 8 KiB, and the
     /// store's own limit applies. With a larger result, only the completion is stored.
     pub const fn max_result(mut self, bytes: usize) -> Self {
-        self.0.rules.max_result = bytes;
-        self.mark(Field::MaxResult)
-    }
-
-    /// Validates the settings and returns the policy.
-    ///
-    /// # Errors
-    /// Names the first setting that is out of range, and its range.
-    pub fn build(self) -> Result<Policy, InvalidSetting> {
-        self.validate().map_err(|error| self.0.name_as_set(error))
-    }
-
-    pub(crate) const fn with_old_names(mut self) -> Self {
-        self.0.explicit.uses_old_names = true;
+        self.0.max_result = Some(bytes);
         self
     }
-
-    fn validate(self) -> Result<Policy, InvalidSetting> {
-        let Policy { rules, time_limit, backoff, max_wait, pipeline, .. } = &self.0;
-        within("lease", &rules.lease, SECOND..=12 * HOUR)?;
-        within("retention", &rules.retention, rules.lease..=10 * YEAR)?;
-        within("max_attempts", &rules.max_failures, 1..=1000)?;
-        within("max_crashes", &rules.max_crashes, 1..=1000)?;
-        within("time_limit", time_limit, Duration::from_millis(1)..=12 * HOUR)?;
-        within("backoff.initial", &backoff.initial, Duration::ZERO..=24 * HOUR)?;
-        within("backoff.factor", &backoff.factor, 1.0..=100.0)?;
-        within("backoff.max", &backoff.max, backoff.initial..=24 * HOUR)?;
-        within("max_wait", max_wait, Duration::ZERO..=Duration::from_secs(300))?;
-        within("max_age", &self.0.max_age, SECOND..=10 * YEAR)?;
-        within("pipeline", pipeline, 1..=4096)?;
-        within("batch.max", &self.0.batch.0, 1..=10_000)?;
-        within("batch.wait", &self.0.batch.1, Duration::ZERO..=60 * SECOND)?;
-        within("shared_tx", &self.0.shared_tx, 1..=32)?;
-        if let Some((after, _)) = &self.0.fail_fast {
-            within("fail_fast", after, 1..=u32::MAX)?;
-        }
-        let mut policy = self.0;
-        policy.rules.max_delay = backoff.max.max(max_delay_of_handlers());
-        Ok(policy)
-    }
-}
-
-/// Returns the delay that a handler may request even if the backoff's maximum is shorter.
-const fn max_delay_of_handlers() -> Duration {
-    Duration::from_secs(300)
 }
 
 #[cfg(test)]
@@ -532,19 +438,10 @@ mod tests {
         assert_eq!(field(Policy::builder().max_crashes(0)), "max_crashes");
         assert_eq!(field(Policy::builder().time_limit(Duration::ZERO)), "time_limit");
         assert_eq!(field(Policy::builder().pipeline(0)), "pipeline");
-        assert_eq!(field(Policy::builder().fail_fast(0, SECOND)), "fail_fast");
         let backoff = |factor| Backoff { factor, ..Backoff::default() };
         assert_eq!(field(Policy::builder().backoff(backoff(f64::NAN))), "backoff.factor");
         assert_eq!(field(Policy::builder().backoff(backoff(0.5))), "backoff.factor");
         assert!(Policy::builder().build().is_ok());
-    }
-
-    #[test]
-    fn old_setter_names_work_and_appear_in_their_errors() {
-        let old = Policy::builder().max_run(SECOND).max_failures(2).build().unwrap();
-        assert_eq!(old, Policy::builder().time_limit(SECOND).max_attempts(2).build().unwrap());
-        assert_eq!(Policy::builder().max_run(Duration::ZERO).build().unwrap_err().field(), "max_run");
-        assert_eq!(Policy::builder().max_failures(0).build().unwrap_err().field(), "max_failures");
     }
 
     #[test]

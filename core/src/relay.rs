@@ -68,7 +68,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use crate::clock::{Clock, SystemClock, jittered, timeout};
-use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError, timeout_error};
 use crate::health::{HealthCell, HealthGauges, QueueIssueKind};
 use crate::mode::ModeSwitch;
@@ -84,10 +83,6 @@ use age_limit::AgeLimit;
 pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undelivered};
 use summary::Counters;
 pub use summary::Summary;
-
-// `Blame` is the name that `ErrorClass` had in earlier versions.
-#[doc(hidden)]
-pub use self::ErrorClass as Blame;
 
 /// How often the leases are renewed and the queue statistics are read. An idle relay makes no other store calls.
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,7 +125,6 @@ pub struct RelayBuilder {
     clock: Arc<dyn Clock>,
     health: HealthCell,
     on_span: Option<Arc<OnSpan>>,
-    defaults: &'static Defaults,
 }
 
 impl RelayBuilder {
@@ -163,20 +157,13 @@ impl RelayBuilder {
         self
     }
 
-    /// For `einmal-app`: sets the column of the table of defaults.
-    #[doc(hidden)]
-    pub const fn defaults(mut self, defaults: &'static Defaults) -> Self {
-        self.defaults = defaults;
-        self
-    }
-
     /// Builds the relay. It does nothing until [`Relay::run`] is called.
     ///
     /// # Errors
     /// Fails if the store has no queue, no destination was added, a name is invalid or used twice, or a delivery
     /// policy is out of range.
     pub fn build(self) -> Result<Relay, InvalidSetting> {
-        let Self { store, destinations, clock, health, on_span, defaults } = self;
+        let Self { store, destinations, clock, health, on_span } = self;
         crate::store::require_queue(&*store, "a relay")?;
         if destinations.is_empty() {
             return Err(InvalidSetting::new("destination", "must be set: a relay needs at least one"));
@@ -195,7 +182,7 @@ impl RelayBuilder {
                 ));
             }
             targets.push(Arc::new(Target {
-                age_limit: AgeLimit::new(&*destination, policy.max_age, max_per_address.is_some(), defaults),
+                age_limit: AgeLimit::new(&policy, max_per_address.is_some()),
                 counters: Counters::new(&queue),
                 status: watch::Sender::default(),
                 queue,
@@ -337,14 +324,7 @@ impl Relay {
     pub fn builder(store: impl DedupStore) -> RelayBuilder {
         let store = Arc::new(store);
         let clock = Arc::new(SystemClock);
-        RelayBuilder {
-            store,
-            destinations: Vec::new(),
-            clock,
-            health: HealthCell::default(),
-            on_span: None,
-            defaults: &Defaults::BUILDERS,
-        }
+        RelayBuilder { store, destinations: Vec::new(), clock, health: HealthCell::default(), on_span: None }
     }
 
     /// Returns the relay's health. The relay is not ready while its store is failing or a message is [too

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use crate::activity::Activity;
 use crate::clock::{Clock, SystemClock};
 use crate::dead_letter::DeadLetters;
-use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
 use crate::flow::admission::control::{ControlSettings, PauseState};
 use crate::flow::claim::single_write::InboxMode;
 use crate::flow::execution::rebuild::{Log, Rebuilding};
-use crate::flow::outcome::retries::DurableRetries;
+use crate::flow::outcome::retries::resolve::{RetryChoices, Runner, StoreSupport, resolve};
 use crate::flow::{
     BatchState, Flow, Leases, Originals, Publisher, Reports, Routes, Spans, StoreClient, TxState,
 };
@@ -47,7 +46,6 @@ use crate::store::system_tables::consumer_queue;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Settings {
-    pub(crate) defaults: &'static Defaults,
     pub(crate) scope: Option<Scope>,
     decoder: Option<Decoder>,
     identify: Identify,
@@ -69,12 +67,10 @@ pub struct Settings {
     /// Only a worker applies flow control, so only its builder sets this.
     pub(crate) control: ControlSettings,
     pub(crate) inbox_mode: Option<InboxMode>,
+    pub(crate) runner: Runner,
     /// Only a worker's builder sets this.
-    pub(crate) retries: Option<DurableRetries>,
-    pub(crate) waits_in_place: bool,
+    pub(crate) retry_setup: RetryChoices,
     pub(crate) ignored_key: Option<Arc<str>>,
-    pub(crate) sends_replies: bool,
-    pub(crate) is_own_loop: bool,
     pub(crate) log: Option<Arc<dyn Log>>,
     /// Only a worker's builder sets this.
     pub(crate) rebuilding: Option<Arc<Rebuilding>>,
@@ -84,7 +80,6 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            defaults: &Defaults::BUILDERS,
             scope: None,
             decoder: None,
             identify: Identify::default(),
@@ -104,11 +99,9 @@ impl Default for Settings {
             mode: ModeSwitch::default(),
             control: ControlSettings::default(),
             inbox_mode: None,
-            retries: None,
-            waits_in_place: false,
+            runner: Runner::default(),
+            retry_setup: RetryChoices::default(),
             ignored_key: None,
-            sends_replies: false,
-            is_own_loop: false,
             log: None,
             rebuilding: None,
         }
@@ -119,6 +112,12 @@ impl Default for Settings {
 /// stream, so one failing message would hold all others.
 pub fn ignore_ordering_key(settings: &mut Settings, key: &str) {
     settings.ignored_key = Some(key.into());
+}
+
+/// For the test harness: limits the attempts as a consumer with durable retries does.
+pub const fn for_harness(mut settings: Settings) -> Settings {
+    settings.runner = Runner::Harness;
+    settings
 }
 
 /// For adapters: returns the clock that the worker will use.
@@ -143,20 +142,6 @@ impl Settings {
     /// [`Policy`], no dead-letter queue, and the mode [`Enforce`](crate::Mode::Enforce).
     pub fn new(scope: Scope) -> Self {
         Self::default().scope(scope)
-    }
-
-    /// For `einmal-app`: selects the column of the table of defaults.
-    #[doc(hidden)]
-    pub const fn with_defaults(mut self, defaults: &'static Defaults) -> Self {
-        self.defaults = defaults;
-        self
-    }
-
-    /// For adapters: returns the column of the table of defaults.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn defaults(&self) -> &'static Defaults {
-        self.defaults
     }
 
     /// Sets the scope within which a message ID is handled once.
@@ -205,7 +190,9 @@ impl Settings {
     /// because the next worker would not know that an earlier message of the key is in the store.
     #[doc(hidden)]
     pub const fn waiting_in_place(mut self, in_place: bool) -> Self {
-        self.waits_in_place = in_place;
+        if in_place {
+            self.runner = Runner::FifoConsumer;
+        }
         self
     }
 
@@ -213,7 +200,9 @@ impl Settings {
     /// until it has a result, and its sender does not wait for hours.
     #[doc(hidden)]
     pub const fn sending_replies(mut self, sends_replies: bool) -> Self {
-        self.sends_replies = sends_replies;
+        if sends_replies {
+            self.runner = Runner::ReplyingConsumer;
+        }
         self
     }
 
@@ -229,8 +218,8 @@ impl Settings {
         self
     }
 
-    /// Sets the timeouts, retries and limits.
-    pub const fn policy(mut self, policy: Policy) -> Self {
+    /// Sets the timeouts, retries and limits. Values that `policy` does not set stay as they are.
+    pub fn policy(mut self, policy: Policy) -> Self {
         self.policy = policy.after(self.policy);
         self
     }
@@ -238,7 +227,7 @@ impl Settings {
     /// For adapters: completes the policy with [`Policy::or_defaults`].
     #[doc(hidden)]
     pub fn or_policy(mut self, defaults: Policy) -> Self {
-        self.policy = self.defaults.resolve(self.policy).or_defaults(defaults);
+        self.policy = self.policy.or_defaults(defaults);
         self
     }
 
@@ -279,7 +268,8 @@ impl Settings {
     ///
     /// The function is called before the handler would run again. It should check where the effect would be, for
     /// example by looking up the [`downstream_key`](Context::downstream_key) at the payment provider. If it fails,
-    /// the handler does not run and an attempt is counted. After the last attempt, the message is parked.
+    /// the handler does not run and an attempt is counted. After the last attempt, the message is parked, as it is
+    /// if the function returns [`Recovered::Unknown`].
     ///
     /// This costs one more fsync per message, before the handler starts. In addition, a run that a shutdown cancels
     /// counts as an interruption, and its key stays claimed until the lease expires.
@@ -301,6 +291,7 @@ impl Settings {
     pub(crate) fn for_jobs(mut self, queue: &QueueName) -> Self {
         self.outbox = self.outbox.map(|outbox| outbox.without_limit_for(queue.as_str()));
         self.job_queue = Some(queue.clone());
+        self.runner = Runner::Jobs;
         self
     }
 
@@ -341,7 +332,7 @@ impl Settings {
         self
     }
 
-    /// Sets how an inbox stores its claims and outcomes. The default is [`InboxMode::ClaimFirst`].
+    /// Sets how an inbox stores its claims and outcomes. The default is [`InboxMode::SingleWrite`].
     pub const fn inbox_mode(mut self, mode: InboxMode) -> Self {
         self.inbox_mode = Some(mode);
         self
@@ -353,13 +344,20 @@ impl Settings {
         self
     }
 
-    /// Validates the settings against `store`, and builds the flow.
-    pub(crate) fn flow(mut self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
-        self.policy = self.defaults.resolve(self.policy);
+    /// Validates the settings against `store`, and builds the flow. `is_inbox` says whether the handler writes in the
+    /// store's transactions.
+    pub(crate) fn flow(mut self, store: Arc<dyn DedupStore>, is_inbox: bool) -> Result<Flow, InvalidSetting> {
+        if self.recover.is_some() {
+            self.policy = self.policy.with_recovery();
+        }
         self.policy.check()?;
         self.decoder.iter().try_for_each(Decoder::check)?;
         self.identify.check()?;
         self.fingerprint.check()?;
+        let retries =
+            resolve(&self.policy, &self.retry_setup, self.runner, &StoreSupport::new(&*store, is_inbox))?;
+        self.control.breaker = retries.breaker;
+        self.stores_dead_letters |= retries.durable.is_some_and(|durable| durable.dead_letter_holds_key);
         let pause = PauseState::new(self.control.pause.clone());
         let control = self.control.build(&self.clock)?;
         let max = self.policy.max_result();
@@ -398,8 +396,7 @@ impl Settings {
         let lease = self.policy.rules().lease;
         let new_monitor =
             |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
-        let outbox =
-            self.outbox.map(new_monitor).transpose()?.inspect(|monitor| monitor.apply(self.defaults));
+        let outbox = self.outbox.map(new_monitor).transpose()?;
         let store = TrackedStore::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let repeats = Arc::new(Repeats::new(Arc::clone(&clock)));
@@ -426,7 +423,6 @@ impl Settings {
             rebuilding: self.rebuilding,
             clock: self.clock,
             policy: self.policy,
-            defaults: self.defaults,
             mode: self.mode,
             retry_rejected: self.retry_rejected,
             identifier: Identifier {
@@ -450,9 +446,9 @@ impl Settings {
             pause,
             control,
             tx: TxState::default(),
-            retries: self.retries,
-            batches: BatchState::default(),
-            is_own_loop: self.is_own_loop,
+            retries,
+            batches: BatchState { has_chosen_size: self.policy.set.batch.is_some(), ..BatchState::default() },
+            is_own_loop: self.runner == Runner::OwnLoop,
         })
     }
 }

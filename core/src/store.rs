@@ -119,20 +119,20 @@ pub struct Purged {
 ///   deciding and writing MUST be one critical section per key \[`claim_is_atomic`\].
 /// - **Durability.** A call MUST NOT return before the change that it reports is as durable as the store can make it.
 ///   Other callers MUST NOT see a key as completed before its outcome is durable. Until then, claims of that key get
-///   `InProgress` and cannot take it over \[`answers_after_the_sync`, `completion_is_not_seen_before_its_sync`\].
+///   `InProgress` and cannot take it over \[`acknowledged_writes_survive_a_crash`, `completion_is_not_seen_before_its_sync`\].
 /// - **Retries.** An error means that the result is unknown: the call may have been applied. If the same call is
-///   retried with the same token, it MUST return the response of the first call \[`same_claim_again`,
-///   `same_settle_again`\].
+///   retried with the same token, it MUST return the response of the first call \[`retried_claim_returns_the_same_claim`,
+///   `retried_write_is_idempotent`\].
 /// - **Batches.** A batch call MUST return one response per item, in the order of the items
-///   \[`batch_answers_in_order`\]. An error for one item MUST NOT affect the other items, except later items of the
-///   same group \[`undecodable_record_fails_alone`\].
+///   \[`batch_responses_are_in_request_order`\]. An error for one item MUST NOT affect the other items, except later items of the
+///   same group \[`undecodable_record_fails_only_its_own_key`\].
 /// - **Groups.** Items of a batch that have the same [group](ClaimRequest::group) MUST be processed in order. Once an
 ///   item has stopped its group, the remaining items of that group MUST get the response `Behind` without being
 ///   processed. A claim stops its group if it gets `InProgress`, `NotYet`, a claim to publish a dead letter, or an
 ///   error; a stored outcome or a conflict does not. A settle request stops its group if it is not applied. `Groups`
-///   implements this rule \[`group_stops_claims`, `group_stops_settles`\].
+///   implements this rule \[`blocked_claim_stops_its_group`, `refused_write_stops_its_group`\].
 /// - **Repeated keys.** If a batch contains the same key twice, the two items MUST behave like two calls in that
-///   order \[`same_key_twice_in_a_batch`\].
+///   order \[`repeated_key_in_a_batch_is_handled_sequentially`\].
 /// - **Ordered durability.** The durable outcomes of a group MUST form a prefix of the group: a later outcome is
 ///   never durable without the earlier outcomes \[`group_is_durable_as_a_prefix`\].
 /// - **Fencing tokens.** The fencing token of a key MUST keep increasing, even across a restart, `forget`, expiry and
@@ -145,13 +145,13 @@ pub struct Purged {
 ///   \[`outcomes_survive_a_restart_and_still_expire`\]. If the store uses [`StoreTime`], it MUST persist
 ///   [`StoreTime::mark`] with its writes, and pass the last mark to [`StoreTime::resume`] when it opens again.
 /// - **Expiry.** A record MUST be treated as absent from the moment it expires, even if it has not been purged yet
-///   \[`expired_is_absent_at_once`\]. A record with a live claim MUST NOT expire \[`live_claim_never_expires`\].
+///   \[`expired_record_is_absent_before_purge`\]. A record with a live claim MUST NOT expire \[`live_claim_never_expires`\].
 /// - **Limits.** A store that has reached a limit MUST refuse new keys with a [`Full`](crate::StoreErrorKind::Full)
 ///   error that names the limit. It MUST continue to serve existing keys, and MUST NOT evict a record that has not
-///   expired \[`full_refuses_only_new_keys`\]. A full scope MUST NOT cause keys of other scopes to be refused
-///   \[`full_scope_refuses_only_its_own`\], and MUST purge its expired records before it refuses a key
-///   \[`full_scope_purges_its_own_expired`\].
-/// - **Isolation.** A scope MUST NOT see the records of another scope \[`scopes_are_apart`\].
+///   expired \[`full_store_refuses_only_new_keys`\]. A full scope MUST NOT cause keys of other scopes to be refused
+///   \[`full_scope_does_not_affect_other_scopes`\], and MUST purge its expired records before it refuses a key
+///   \[`full_scope_purges_its_expired_records`\].
+/// - **Isolation.** A scope MUST NOT see the records of another scope \[`scopes_are_isolated`\].
 ///
 /// The suite can't prove durability unless the store's harness implements `Harness::crash`, because by default that
 /// method closes the store gracefully.

@@ -74,7 +74,7 @@ pub use crate::health::{Health, HealthCell};
 pub use crate::health::{HealthIssue, IssueKind, QueueIssueKind};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 #[doc(hidden)]
-pub use builder::{InCode, Overrides, log_settings};
+pub use builder::{Overrides, log_settings};
 #[doc(hidden)]
 pub use input::backups::{BackupId, Backups};
 pub use input::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};

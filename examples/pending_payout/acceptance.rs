@@ -361,7 +361,7 @@ async fn errors_after_three_days_of_checks_abandon_nothing() {
     rig.kill_and_restart_after(3 * DAY).await;
     rig.until_checks("a", 2).await;
 
-    // After the retry period, the fifth error in a row would be the last. A 404 must not pass for an empty list.
+    // After the default deadline, the fifth error would be the last. A 404 must not pass for an empty list.
     for status in [StatusCode::INTERNAL_SERVER_ERROR, StatusCode::NOT_FOUND] {
         rig.bank.books().search_error = Some(status);
         rig.until_checks("a", 3).await;

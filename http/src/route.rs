@@ -106,7 +106,6 @@ impl Route {
             return Err(InvalidSetting::new("max_response_body", problem));
         }
         let settings = Settings::new(prefix.clone())
-            .with_defaults(&einmal::defaults::Defaults::RECOMMENDED)
             .policy(config.policy(max_response).build()?)
             .clock(Arc::clone(&config.clock))
             .mode(config.mode.clone());

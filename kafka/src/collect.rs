@@ -90,13 +90,3 @@ pub async fn collect_dead_letters(
     }
     Ok(copied)
 }
-
-/// The former name of [`collect_dead_letters`].
-#[doc(hidden)]
-pub async fn collect_letters(
-    config: &KafkaConfig,
-    operator: &Operator,
-    scope: Option<&Scope>,
-) -> Result<Copied, CollectError> {
-    collect_dead_letters(config, operator, scope).await
-}

@@ -246,12 +246,6 @@ impl KafkaConfig {
             ),
         ))
     }
-
-    /// The former name of [`check_time_limit`](Self::check_time_limit).
-    #[doc(hidden)]
-    pub fn check_max_run(&self, max_run: Duration) -> Result<(), InvalidSetting> {
-        self.check_time_limit(max_run).map_err(|error| error.renamed("max_run"))
-    }
 }
 
 impl fmt::Debug for KafkaConfig {
@@ -369,12 +363,6 @@ impl KafkaConfigBuilder {
     pub const fn commit_failure_timeout(mut self, after: Duration) -> Self {
         self.limits.commit_failure_timeout = after;
         self
-    }
-
-    /// The former name of [`commit_failure_timeout`](Self::commit_failure_timeout).
-    #[doc(hidden)]
-    pub const fn commit_trouble_after(self, after: Duration) -> Self {
-        self.commit_failure_timeout(after)
     }
 
     /// Sets the size of the queue between the consumer and the worker. The default is 256 messages and 16 MiB, and

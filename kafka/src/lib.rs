@@ -1,15 +1,8 @@
 //! Einmal for Apache Kafka: a message's offset is committed only after its outcome is stored.
 //!
 //! **The usual way to consume from Kafka is a `Service` of `einmal-app`**, with its feature `kafka`.
-//! A service also handles signals, probes and the outbox. This crate's worker builder has other defaults:
-//!
-//! | Default | `Service::builder` | `KafkaWorker::builder` |
-//! |---|---|---|
-//! | Retention of outcomes | 8 days | 24 hours |
-//! | Durable retries | On if the store is durable enough, such as sled, or PostgreSQL if the handler takes a transaction | Off |
-//! | Dead letters | In the store | Only in the topic `<topic>.dead-letter` |
-//!
-//! In the repository, `docs/reference/defaults.md` lists the other differences.
+//! A service also handles signals, probes and the outbox. This crate's worker builder has the same defaults,
+//! except that its dead letters go to the topic `<topic>.dead-letter` instead of the store.
 //!
 //! # The path of a message
 //! A thread polls rdkafka, and passes each record to the [worker](einmal::worker) as a [`Delivery`](einmal::Delivery).
@@ -118,7 +111,7 @@ mod worker;
 
 pub use check::check;
 pub use client::consumer::KafkaConsumer;
-pub use collect::{CollectError, Copied, collect_dead_letters, collect_letters};
+pub use collect::{CollectError, Copied, collect_dead_letters};
 pub use config::{KafkaConfig, KafkaConfigBuilder, tidy};
 pub use dead_letter::{DeadLetterTopic, KafkaDeadLetters};
 pub use destination::{KafkaDestination, KafkaDestinationBuilder};

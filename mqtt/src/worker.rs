@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use einmal::jobs::{JobIntake, JobLetters, Jobs};
 use einmal::worker::{
-    Adapter, Chosen, HealthCell, IssueKind, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
+    Adapter, Chosen, HealthCell, IssueKind, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
 use einmal::{InvalidSetting, Settings};
 use tokio::sync::mpsc::unbounded_channel;
@@ -26,7 +26,7 @@ pub struct MqttWorker {
     intake: JobIntake,
 }
 
-/// Builds an [`MqttWorker`]. As for jobs, the settings `lanes` and `mode` have no effect.
+/// Builds an [`MqttWorker`]. As for jobs, `lanes` is refused, and `mode` has no effect.
 pub type MqttWorkerBuilder = WorkerBuilder<MqttConfig>;
 
 impl Adapter for MqttConfig {
@@ -45,13 +45,9 @@ impl Adapter for MqttConfig {
 
     fn join(
         self,
-        mut chosen: Chosen<JobLetters>,
+        chosen: Chosen<JobLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<MqttWorker, InvalidSetting> {
-        if chosen.worker.lanes == Lanes::Key {
-            // The queue already provides this order.
-            chosen.worker.lanes = Lanes::None;
-        }
         einmal::__private::warn_if_offsets_are_needed(&chosen.settings, "MQTT");
         let intake = JobIntake::join("mqtt:", self.bound, chosen, worker)?;
         einmal::__private::warn_if_store_is_too_small(&intake, self.session.max_payload);

@@ -37,8 +37,8 @@ const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// indefinitely.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TimeLimits {
-    /// The idle timeout. A transaction that is idle for longer than its lease may have lost its claim. Under
-    /// `Service::builder` it may be idle for `time_limit`, and only the commit detects a lost claim.
+    /// The idle timeout. A transaction may be idle for its lease or for `time_limit`, whichever is longer, so only
+    /// the commit detects a lost claim.
     pub(crate) idle: u128,
     /// The statement timeout. It is also capped by `time_limit`, because nobody waits for the result after that, and not
     /// every client can cancel a statement.
@@ -53,11 +53,11 @@ pub(crate) struct TimeLimits {
 }
 
 impl TimeLimits {
-    pub(crate) fn new(store: &StoreInner, claim: &Claim, time_limit: Duration) -> Self {
+    pub(crate) fn new(claim: &Claim, time_limit: Duration) -> Self {
         let lease = claim.rules.lease.as_millis().clamp(1, MAX_TIMEOUT_MILLIS);
         let handler_millis = time_limit.max(MIN_STATEMENT_TIMEOUT).as_millis();
         // A handler without a time limit stays bounded by its lease.
-        let is_derived = store.local.derives_limits() && handler_millis <= MAX_TIMEOUT_MILLIS;
+        let is_derived = handler_millis <= MAX_TIMEOUT_MILLIS;
         let idle = if is_derived { lease.max(handler_millis) } else { lease };
         let paused_idle = (idle + handler_millis).min(MAX_TIMEOUT_MILLIS);
         Self {
@@ -266,7 +266,7 @@ impl Opening {
         new_connection: bool,
     ) -> Result<Self, CallError> {
         let client = acquire(&store.connections, new_connection).await?;
-        let limits = TimeLimits::new(store, claim, time_limit).with_locks().within(&client.server);
+        let limits = TimeLimits::new(claim, time_limit).with_locks().within(&client.server);
         Ok(Self::new(store, client, limits, " DEFERRABLE"))
     }
 

@@ -1,7 +1,7 @@
 //! Keeps a transaction open while its handler does slow work before its first statement.
 //!
 //! A transaction that holds locks from the start has its idle timeout running, so that a frozen or disconnected process
-//! loses them within the lease. A live process restarts that timeout with an empty query. Each connection has one task
+//! loses them. A live process restarts that timeout with an empty query. Each connection has one task
 //! for this, and a transaction only registers with it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -87,10 +87,10 @@ const SETTLE: &str = "SELECT 1 FROM @@settle(
 /// `Inbox::new` refuses a pool whose default isolation level is higher than the store's. A handler can't set the level
 /// itself, because Einmal may already have run a statement in its transaction.
 ///
-/// Under `Service::builder`, handlers leave a fifth of the pool free, rounded up. A free connection goes to the
+/// Handlers leave a fifth of the pool free, rounded up. A free connection goes to the
 /// consumer that holds the fewest, and in a pool of four or more, one is reserved for a consumer that has none. Waiting
 /// for a connection is not an error, and is not part of a message's time limit. An HTTP request fails after waiting for
-/// ten seconds. In a pool of one, or without `Service::builder`, handlers can hold every connection, so they should use
+/// ten seconds. In a pool of one, handlers can hold every connection, so they should use
 /// only `tx`.
 ///
 /// Invalid SQL or values, constraint violations, raised exceptions, and statement, idle or transaction timeouts count
@@ -248,7 +248,7 @@ impl<P: TxPool> Inbox<P> {
         let server = store.inner.connections.identify_server().await.map_err(|failure| failure.error)?;
         let size = pool.max_connections().map_or(PoolSize::Unknown, PoolSize::Shared);
         let mut inbox = Self {
-            capacity: TxCapacity::new(size, store.inner.connections.timeout, store.inner.local.clone()),
+            capacity: TxCapacity::new(size, store.inner.connections.timeout),
             settle: preserve_commit_level(&store.inner.names.render(&format!("{SETTLE} AND {IS_OPEN}")))
                 .into(),
             sql: Arc::new(TextStatements::new(&store.inner)),
@@ -380,7 +380,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         others: &[&Claim],
         time_limit: Duration,
     ) -> Result<P::Tx, StoreError> {
-        let limits = TimeLimits::new(&self.store.inner, first, time_limit);
+        let limits = TimeLimits::new(first, time_limit);
         let is_retry = first.counters.failures > 0;
         let only = others.is_empty().then_some(first);
         // If a claim is lost, no lock is needed, because the commit refuses it.

@@ -40,7 +40,7 @@ use crate::group_commit::GroupCommit;
 use crate::pool::Param;
 use crate::record::{fence_to_sql, micros};
 use crate::schema::QUEUE_VERSION;
-use crate::store::{PostgresStore, unexpected_response};
+use crate::store::{PostgresStore, StoreInner, unexpected_response};
 
 type Result<T> = std::result::Result<T, StoreError>;
 
@@ -55,6 +55,10 @@ const STATS_READ_ONLY: &str =
         EXISTS (SELECT FROM @@queue_holders h WHERE h.queue IN (n.queue, chr(1) || n.queue) AND h.until > @@now())
     FROM (SELECT DISTINCT c.queue FROM @@queue_counts c) n, @@queue_state(n.queue, '{}') s
     WHERE s.waiting > 0 OR cardinality(s.reasons) > 0";
+
+/// Returns a row if the role can use the objects of the additive migrations, which `queue_look` does not check.
+const HAS_ADDITIVE_PRIVILEGES: &str = "SELECT WHERE has_function_privilege(to_regproc('@@queue_hand_over'), 'EXECUTE')
+    AND (SELECT bool_and(has_table_privilege('@@queue_reserved', p)) FROM unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) p)";
 
 /// Makes the statistics of a queue that nobody holds count the delayed entries that are overdue by a minute, which the
 /// schema's functions don't. The array keeps the planner's estimate low, so that no poll is compiled by the JIT.
@@ -173,6 +177,22 @@ fn entry_numbers(numbers: &[u64]) -> Vec<i64> {
 }
 
 impl PostgresStore {
+    /// Without these privileges, a worker would accept jobs and retries, and run none. It asks until they are granted.
+    async fn check_additive_privileges(&self) -> Result<()> {
+        let StoreInner { names, has_additive_privileges, .. } = &*self.inner;
+        if has_additive_privileges.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if self.query_queue(&names.render(HAS_ADDITIVE_PRIVILEGES), &[]).await?.is_empty() {
+            let problem = format!(
+                "the role lacks a privilege on the table `queue_reserved` or the function `queue_hand_over`; {GRANT_REMEDY}"
+            );
+            return Err(StoreError::new(StoreErrorKind::Misuse, problem));
+        }
+        has_additive_privileges.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
     async fn list_rows(
         &self,
         queue: &QueueName,
@@ -378,6 +398,9 @@ impl QueueStore for PostgresStore {
         let sequences = self.inner.connections.sequences.as_ref().filter(|_| stats_read_only.is_none());
         if let Some(problem) = sequences.and_then(|sequences| sequences.queue_problem()) {
             return Err(StoreError::new(StoreErrorKind::Misuse, problem));
+        }
+        if stats_read_only.is_none() {
+            self.check_additive_privileges().await?;
         }
         if let Some(check) =
             self.pool_check.as_ref().filter(|check| !check.has_passed.load(Ordering::Relaxed))

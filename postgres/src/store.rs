@@ -9,6 +9,7 @@
 //! The other methods run their statements directly.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -156,6 +157,7 @@ pub(crate) struct StoreInner {
     settles: GroupCommit<SettleRequest>,
     pub(crate) writes_with_changes: GroupCommit<WriteWithChanges>,
     pub(crate) queue: queue::Statements,
+    pub(crate) has_additive_privileges: AtomicBool,
     pub(crate) steps: StepCalls,
     pub(crate) list_sql: list::Statements,
     pub(crate) purger: Purger,
@@ -304,17 +306,14 @@ impl PostgresStore {
             settles: GroupCommit::new(calls),
             writes_with_changes: GroupCommit::new(calls),
             queue: queue::Statements::new(&config.names, config.allow_read_only),
+            has_additive_privileges: false.into(),
             steps: StepCalls::new(&config, calls),
             list_sql: list::Statements::new(&config.names),
             purger: Purger::new(&config.names),
             reclaimer: Reclaimer::new(&config.names),
             suspects: SuspectKeys::default(),
             monitor,
-            tx_capacity: TxCapacity::new(
-                PoolSize::Dedicated(config.tx_connections),
-                config.timeout,
-                local.clone(),
-            ),
+            tx_capacity: TxCapacity::new(PoolSize::Dedicated(config.tx_connections), config.timeout),
             local,
         };
         Ok(Self { inner: Arc::new(inner), pool_check: None })

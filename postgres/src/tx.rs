@@ -4,7 +4,7 @@
 //! rolled back. For a transaction that inserts its outcomes first, see [`single_write`](crate::single_write).
 //!
 //! A handler's statements fail with a `StoreError`, so that a deadlock or a lost connection does not count as an
-//! attempt. A statement that runs longer than the lease does count, and so does a transaction that is idle for that
+//! attempt. A statement that runs longer than its timeout does count, and so does a transaction that is idle for that
 //! long: it would time out on every run, and the handler's external effects would repeat without end. An ambiguous
 //! error counts when it recurs on a new connection.
 
@@ -54,16 +54,12 @@ use crate::store::{PostgresStore, StoreInner};
 /// handler may use savepoints, but must not send `COMMIT` or `ROLLBACK`. The default [`Isolation`] is `READ
 /// COMMITTED`, at which you must lock the rows that you read and then write, for example with `SELECT … FOR UPDATE`.
 ///
-/// The server ends a transaction that is idle for longer than the lease, and a statement that runs for longer than
-/// the lease. Both count as a failed attempt, because they would recur on every run. Do any other slow work before
-/// the first statement, or set a longer lease. Until the first statement, or the first call of
-/// [`client`](PostgresTx::client), only `time_limit` applies.
-///
-/// Under `Service::builder`, both limits are raised to `time_limit`.
+/// The server ends a transaction that is idle for longer than both the lease and `time_limit`, and a statement that runs
+/// for longer than `time_limit`. Both count as a failed attempt, because they would recur on every run.
 ///
 /// # Timeouts
 /// `time_limit` starts when the handler has its transaction. Waiting for a connection does not count as an attempt.
-/// A statement may run for the lease or `time_limit` (at least a second), whichever is shorter. It waits for a lock
+/// A statement may run for `time_limit` (at least a second), or on an HTTP route for the lease. It waits for a lock
 /// for nine tenths of the lease or half of `time_limit`, whichever is shorter. After a lock timeout the handler runs
 /// again, any number of times, without counting an attempt.
 ///
@@ -368,7 +364,7 @@ impl TransactionalStore for PostgresStore {
                 return Ok(tx);
             }
         }
-        let begun = begin(store, first, TimeLimits::new(store, first, time_limit), is_suspect).await;
+        let begun = begin(store, first, TimeLimits::new(first, time_limit), is_suspect).await;
         Ok(PostgresTx::new(store, begun.map_err(|failure| failure.error)?, first, is_suspect))
     }
 

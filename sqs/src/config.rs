@@ -9,7 +9,6 @@ use crate::client::queue::Queue;
 
 /// SQS hides a message for at most this long after a receive, including all extensions.
 pub(crate) const MAX_VISIBILITY: Duration = Duration::from_hours(12);
-pub(crate) const DEFAULT_RETENTION: Duration = einmal::defaults::SQS_RETENTION;
 const MAX_WAIT: Duration = Duration::from_secs(20);
 
 /// The settings of an SQS consumer.

@@ -7,7 +7,7 @@ use einmal::worker::{Adapter, Chosen, Lanes, Worker, WorkerBuilder};
 use einmal::{InvalidSetting, Settings};
 
 use crate::client::consumer::{Consumer, Expectations};
-use crate::config::{DEFAULT_RETENTION, SqsConfig};
+use crate::config::SqsConfig;
 use crate::dead_letter::{DeadLetterQueue, SqsDeadLetters};
 use crate::message::encoding::DataTypes;
 
@@ -40,7 +40,7 @@ pub type SqsWorker = PullWorker<SqsConfig>;
 
 /// Builds an [`SqsWorker`].
 ///
-/// By default, the scope is the queue's name, and outcomes are retained for five days. Each message group of a FIFO
+/// By default, the scope is the queue's name. Each message group of a FIFO
 /// queue is a lane ([`Lanes::Key`]), and a standard queue is unordered ([`Lanes::None`]).
 pub type SqsWorkerBuilder = WorkerBuilder<SqsConfig>;
 
@@ -67,9 +67,8 @@ impl Adapter for SqsConfig {
         // `order_by_key` leaves messages without a group unordered, so it needs no warning on a standard queue.
         let is_unordered = !self.queue.is_fifo() && einmal::__private::orders_by_key(&chosen);
         let lanes = if is_unordered { Lanes::None } else { chosen.worker.lanes };
-        let policy = chosen.policy.or_retention(DEFAULT_RETENTION);
         let queue = self.queue().to_owned();
-        let mut settings = chosen.settings.policy(policy).consuming(move |source| source == queue);
+        let mut settings = chosen.settings.consuming(move |source| source == queue);
         einmal::__private::warn_if_offsets_are_needed(&settings, "SQS");
         if let Some(queue) = &chosen.letters {
             settings = settings.dead_letters(SqsDeadLetters::new(&self, queue.clone())?);

@@ -69,9 +69,6 @@ mod run;
 pub mod single_write;
 pub mod steps;
 
-#[doc(hidden)]
-pub use crate::released_names::case_name;
-pub use crate::released_names::test_name;
 pub use harness::{Bounds, Harness};
 pub use list::{Case, cases};
 #[doc(hidden)]

@@ -52,7 +52,6 @@ mod duplicator;
 mod faulty;
 mod manual_source;
 pub mod mutants;
-mod released_names;
 pub mod sources;
 mod step_database;
 
@@ -63,17 +62,9 @@ pub use faulty::{Fault, Faults, FaultyStore, Method};
 pub use manual_source::{Handle, ManualAck, ManualSource, Settlement, SourceController, manual_source};
 pub use step_database::check_step_database;
 
-/// What the macros expand to. It is exempt from the compatibility promise.
+/// What the macros expand to. It is not public API.
 #[doc(hidden)]
 pub mod __private {
     pub use crate::conformance::erased::{AnyStore, ErasedCase, ErasedHarness};
     pub use crate::conformance::optional::expect_applies;
 }
-
-// The names that these items had in earlier versions.
-#[doc(hidden)]
-pub use self::{
-    ManualAck as HandAck, ManualSource as HandSource, Settlement as Fate, SourceController as Hand,
-};
-#[doc(hidden)]
-pub use manual_source::manual_source as hand_source;

@@ -48,8 +48,7 @@ pub trait Broker: Sized {
     /// The number of messages in the largest case. Lower it for a slow broker.
     const BACKLOG: usize = 5000;
 
-    /// Creates an empty queue or topic. Return `None` to skip the case. `case` is the case's name, which is stable
-    /// across versions. [`test_name`](crate::conformance::test_name) converts it to the name of the test.
+    /// Creates an empty queue or topic. Return `None` to skip the case. `case` is the name of its test.
     fn create(case: &str) -> impl Future<Output = Option<Self>>;
 
     /// Publishes `messages` in order, and waits until the broker has confirmed them.
@@ -93,7 +92,7 @@ macro_rules! source_conformance {
     ($broker:ty; $($case:ident)*) => {$(
         #[test]
         fn $case() {
-            let name = $crate::conformance::case_name(stringify!($case));
+            let name = stringify!($case);
             $crate::conformance::block_on($crate::sources::cases::$case::<$broker>(name));
         }
     )*};

@@ -1,7 +1,5 @@
 //! Tests of how handler failures are reported, and of how long an ordered lane waits for their retries.
 
-use std::time::Duration;
-
 use crate::common::*;
 use einmal::worker::Lanes;
 use einmal::{Backoff, Clock, Context, Failure, MAX_REASON_LEN, Policy};
@@ -45,7 +43,8 @@ async fn dead_letter_contains_the_last_handler_error() {
 #[tokio::test]
 async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane() {
     let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
-    let settings = settings(&clock, &dead_letters).policy(Policy::default());
+    let settings = settings(&clock, &dead_letters)
+        .policy(Policy::builder().backoff(Backoff::default()).build().unwrap());
     let mut running = start(store(&clock), failing_handler, settings, config(Lanes::Partition));
     let health = running.worker.health().clone();
     let [first, second, _, good, _] =
@@ -69,26 +68,20 @@ async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane()
 }
 
 #[tokio::test]
-async fn backoff_is_shortened_after_consecutive_failures_only_with_fail_fast() {
-    let default_backoff = policy().backoff(Backoff::default());
-    // Each boolean tells whether the lane waits for a backoff at the corresponding message below.
-    for (policy, expected) in [
-        (default_backoff, [true, true, true, true, false, true]),
-        (default_backoff.fail_fast(2, Duration::ZERO), [true, true, false, false, false, true]),
-    ] {
-        let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
-        let settings = settings(&clock, &dead_letters).policy(policy.build().unwrap());
-        let mut running = start(store(&clock), failing_handler, settings, config(Lanes::Partition));
-        let mut waited = Vec::new();
-        for message in ["bad 1", "bad 2", "bad 3", "bad 4", "good", "bad 5"]
-            .map(|id| running.source.push(delivery(0, id)))
-        {
-            let before = clock.monotonic();
-            run_until_idle().await;
-            drive(&clock, message.wait()).await;
-            waited.push(clock.monotonic() > before);
-        }
-        assert_eq!(waited, expected);
-        assert!(dead_letters.published().iter().all(|dead_letter| dead_letter.attempts == 5));
+async fn consecutive_failing_messages_each_get_their_backoff() {
+    let (clock, dead_letters) = (ManualClock::new(), MemoryDeadLetters::default());
+    let settings =
+        settings(&clock, &dead_letters).policy(policy().backoff(Backoff::default()).build().unwrap());
+    let mut running = start(store(&clock), failing_handler, settings, config(Lanes::Partition));
+    let mut waited = Vec::new();
+    for message in
+        ["bad 1", "bad 2", "bad 3", "bad 4", "good", "bad 5"].map(|id| running.source.push(delivery(0, id)))
+    {
+        let before = clock.monotonic();
+        run_until_idle().await;
+        drive(&clock, message.wait()).await;
+        waited.push(clock.monotonic() > before);
     }
+    assert_eq!(waited, [true, true, true, true, false, true]);
+    assert!(dead_letters.published().iter().all(|dead_letter| dead_letter.attempts == 5));
 }

@@ -1,7 +1,5 @@
 //! Tests of `Idempotent::call`, whose `Ok` means that a message can be acknowledged.
 
-mod device;
-
 use std::collections::HashMap;
 use std::error::Error;
 use std::future::{Ready, pending, ready};
@@ -12,7 +10,7 @@ use std::time::Duration;
 use crate::common::*;
 use einmal::{
     Answer, Backoff, CallError, Context, DedupStore, Failure, Fingerprint, FingerprintPolicy, Idempotent,
-    MemoryStore, Mode, Settings, Unsettled,
+    MemoryStore, Mode, Settings, SledConfig, SledStore, Unsettled,
 };
 use einmal_testkit::ManualClock;
 use futures_util::FutureExt;
@@ -236,21 +234,27 @@ async fn observe_mode_runs_duplicates_and_work_without_a_valid_id() {
     }
 }
 
+/// Opens the wrapper with all defaults, apart from the store's clock.
+async fn on_sled(path: &str, clock: &ManualClock) -> Idempotent<SledStore> {
+    let config = SledConfig::builder(path).clock(clock.shared()).build().unwrap();
+    Idempotent::scoped(SledStore::open(config).await.unwrap(), "charges").unwrap()
+}
+
 #[tokio::test]
-async fn device_listing_has_no_limit_on_its_ids() {
+async fn wrapper_on_sled_has_no_limit_on_its_ids() {
     let folder = tempfile::tempdir().unwrap();
-    let once = device::open(folder.path().to_str().unwrap(), &ManualClock::new()).await.unwrap();
+    let once = on_sled(folder.path().to_str().unwrap(), &ManualClock::new()).await;
     once.call("a", "", returns(1)).await.unwrap();
     let keys_left = once.store().stats().await.unwrap().keys_left;
     assert!(keys_left.is_none_or(|left| left > u64::from(u32::MAX)), "{keys_left:?}");
 }
 
 #[tokio::test]
-async fn device_listing_remembers_an_id_after_a_weekend_off_and_a_boot_with_a_future_date() {
+async fn wrapper_on_sled_remembers_an_id_after_a_weekend_off_and_a_boot_with_a_future_date() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().to_str().unwrap();
     let clock = ManualClock::new();
-    let once = device::open(path, &clock).await.unwrap();
+    let once = on_sled(path, &clock).await;
     once.call("a", "", returns(1)).await.unwrap();
     once.store().close().await.unwrap();
 
@@ -259,8 +263,8 @@ async fn device_listing_remembers_an_id_after_a_weekend_off_and_a_boot_with_a_fu
     let corrected = monday.after(Duration::from_hours(4 * 24));
     for date in [monday, future, corrected] {
         clock.set_wall(date);
-        let once = device::open(path, &clock).await.unwrap();
-        // The device then runs for longer than the default retention.
+        let once = on_sled(path, &clock).await;
+        // The device then runs for two days.
         clock.advance(Duration::from_hours(2 * 24));
         assert_eq!(once.call("a", "", must_not_run::<i32>).await.unwrap(), 1);
         once.store().close().await.unwrap();

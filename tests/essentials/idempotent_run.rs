@@ -72,11 +72,14 @@ async fn run_claimed_passes_the_claim_and_replays_raw_bytes() {
         assert_eq!((claim.attempt(), claim.key == key("a")), (1, true));
         Ok::<_, ()>(Reply::bytes(claim.fence.get().to_string()).into())
     };
-    let Answer::Ran(fence) = fixture.idempotent.run_claimed(&key("a"), None, work).await.unwrap() else {
+    let Answer::Ran(fence) =
+        fixture.idempotent.run_claimed_with_steps(&key("a"), None, |claim, _| work(claim)).await.unwrap()
+    else {
         panic!("the work did not run")
     };
     assert_ne!(fence, "0", "a claim must have a fencing token");
-    let again = fixture.idempotent.run_claimed(&key("a"), None, work).await.unwrap();
+    let again =
+        fixture.idempotent.run_claimed_with_steps(&key("a"), None, |claim, _| work(claim)).await.unwrap();
     assert_eq!(again, Answer::Replayed(fence));
 }
 

@@ -319,7 +319,12 @@ async fn run_claimed_commits_writes_and_result_atomically() {
                     tx.push("a".to_owned());
                     Ok::<_, ()>(Effect::in_tx(Reply::bytes("done"), Arc::new(fixture.inbox.clone()), tx))
                 };
-                match drive(&fixture.clock, idempotent.run_claimed(&key("a"), None, work)).await {
+                match drive(
+                    &fixture.clock,
+                    idempotent.run_claimed_with_steps(&key("a"), None, |claim, _| work(claim)),
+                )
+                .await
+                {
                     Ok(Answer::Ran(_)) => "ran",
                     Ok(Answer::Replayed(_)) => "replayed",
                     Err(RunError::Outrun) => "outrun",

@@ -29,7 +29,7 @@ async fn with_job_in_flight<S: DedupStore + Clone>(
             forward(context).await
         }
     };
-    let service = Service::new(store.clone())
+    let service = Service::builder(store.clone())
         .consume(jobs_with(store, &["a"]).await, Plain(handler))
         .destination("out", sent.clone())
         .task("watch", async move |stop| {
@@ -71,7 +71,7 @@ async fn panicking_task_stops_the_service_and_a_finished_task_does_not() {
     crate::capture_logs();
     let finished = CancellationToken::new();
     let guard = finished.clone().drop_guard();
-    let service = Service::new(MemoryStore::default())
+    let service = Service::builder(MemoryStore::default())
         .task("short", async move |_| {
             drop(guard);
             Ok(())
@@ -88,7 +88,7 @@ async fn panicking_task_stops_the_service_and_a_finished_task_does_not() {
 #[tokio::test(start_paused = true)]
 async fn task_that_ignores_the_shutdown_is_interrupted_within_the_deadline() {
     crate::capture_logs();
-    let service = Service::new(MemoryStore::default()).task("deaf", |_| pending());
+    let service = Service::builder(MemoryStore::default()).task("deaf", |_| pending());
     let started = Instant::now();
     let error = refusal(service).await;
     assert!(error.starts_with("the task \"deaf\" did not stop within 20s"), "{error}");
@@ -104,7 +104,7 @@ async fn handler_that_outlasts_the_drain_period_is_cancelled_without_an_error() 
         token.cancel();
         pending::<Result<(), Failure>>()
     };
-    let service = Service::new(store.clone()).consume(jobs_with(&store, &["a"]).await, Plain(stuck));
+    let service = Service::builder(store.clone()).consume(jobs_with(&store, &["a"]).await, Plain(stuck));
     service.shutdown_timeout(Duration::from_secs(2)).run_until(started.cancelled()).await.unwrap();
 }
 
@@ -118,7 +118,7 @@ async fn handler_sends_to_a_job_queue_of_the_service_without_declaring_it() {
         let message = queue.message(Job::new("b", "1")).unwrap();
         async move { context.send(message).map(drop).map_err(Failure::from) }
     };
-    let service = Service::new(store.clone())
+    let service = Service::builder(store.clone())
         .consume(jobs_with(&store, &["a"]).await, Plain(first))
         .destination("out", sent.clone())
         .consume(&next, Plain(forward));
@@ -144,7 +144,7 @@ async fn concurrency_limits_the_handlers_of_a_consumer() {
         }
     };
     let consumer = Consumer::jobs(&jobs_with(&store, &["a", "b", "c", "d", "e", "f"]).await).concurrency(2);
-    let running = Running::start(Service::new(store).consume(consumer, Plain(handler)));
+    let running = Running::start(Service::builder(store).consume(consumer, Plain(handler)));
     until("all jobs", || counts[2].load(SeqCst) == 6).await;
     running.stop().await.unwrap();
     assert!(counts[1].load(SeqCst) <= 2);
@@ -154,7 +154,7 @@ async fn concurrency_limits_the_handlers_of_a_consumer() {
 fn second_signal_exits_immediately() {
     const IS_CHILD: &str = "EINMAL_TEST_SIGNALS";
     if std::env::var_os(IS_CHILD).is_some() {
-        let service = Service::new(MemoryStore::default()).task("deaf", |_| pending());
+        let service = Service::builder(MemoryStore::default()).task("deaf", |_| pending());
         return tokio::runtime::Runtime::new().unwrap().block_on(service.run()).unwrap();
     }
     let mut child = Command::new(std::env::current_exe().unwrap());

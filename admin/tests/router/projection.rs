@@ -24,5 +24,5 @@ async fn overview_warns_of_a_store_that_will_not_hold_its_retention() {
     let router =
         Admin::new(Operator::new(store).with_clock(clock.shared()), NAME).token(TOKEN).router().unwrap();
     let page = send(&router, get("/overview"), "").await.text;
-    assert!(page.contains("heading for 1440 message IDs") && page.contains("at most 13 hours"), "{page}");
+    assert!(page.contains("heading for 11520 message IDs") && page.contains("at most 13 hours"), "{page}");
 }

@@ -67,7 +67,7 @@ impl Expectations {
                  messages after {consumer_timeout:?}",
                 self.total_backoff
             );
-            Finding::warning("consumer_timeout", found, "raise its consumer_timeout, or shorten the backoff or the retry period")
+            Finding::warning("consumer_timeout", found, "raise its consumer_timeout, or shorten the backoff or `max_age`")
         })
     }
 

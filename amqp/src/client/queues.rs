@@ -48,7 +48,7 @@ impl Queues {
     }
 
     /// Delivers to one consumer at a time, and fails over when that consumer is gone. This preserves the queue's
-    /// order across several workers, if each uses [`Lanes::Partition`](einmal::worker::Lanes::Partition).
+    /// order across several workers, if each has a [strict order](einmal::worker::WorkerBuilder::strict_partition_order).
     pub const fn single_active_consumer(mut self) -> Self {
         self.single_active_consumer = true;
         self

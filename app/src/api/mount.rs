@@ -124,8 +124,8 @@ fn add_operations(
         accept.in_service(),
         |layer| router.route_layer(layer),
         |worker| {
-            let mut worker = wiring.with_defaults(worker);
-            let overrides = wiring.variables.overrides(&scope, worker.resolve_code(), PartKind::Operations);
+            let worker = wiring.with_defaults(worker);
+            let overrides = wiring.variables.overrides(&scope, worker.lease(), PartKind::Operations);
             let worker = worker.with_overrides(overrides);
             wiring.traces.into_iter().fold(worker, |worker, traces| worker.on_span(traces.on_delivery))
         },

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use async_trait::async_trait;
 use einmal::adapt::{AttemptTimer, Running};
 use einmal::claim::Claim;
-use einmal::{Context, Effect, Failure, InTx, Reply, Run, TransactionalStore, TxHandler};
+use einmal::{Context, Failure, InTx, Reply, Run, TransactionalStore, TxHandler};
 
 use super::signature::{Call, Function, NeedsStep, Provides, SameTx, Single};
 use super::{HandlerFn, IntoHandler, IntoReply};
@@ -120,10 +120,6 @@ pub struct StepThenTx<S, H> {
 
 #[async_trait]
 impl<S: TransactionalStore, H: TwoParts<S>> Run for StepThenTx<S, H> {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.run_within(context, claim, &AttemptTimer::none()).await
-    }
-
     fn run_within<'a>(
         &'a self,
         context: Context,

@@ -4,10 +4,10 @@ mod names;
 mod values;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use einmal::connect::unquoted;
-use einmal::defaults::Defaults;
-use einmal::worker::{InCode, Overrides};
+use einmal::worker::Overrides;
 
 use self::values::Value;
 
@@ -30,15 +30,6 @@ struct Variable {
 }
 
 impl Variable {
-    const fn is_set_in(&self, code: InCode) -> bool {
-        match self.value {
-            Value::Concurrency(_) => code.has_concurrency,
-            Value::RateLimit(_) => code.has_rate_limit,
-            Value::Retention(_) => code.has_retention,
-            Value::JsonLogs(_) => false,
-        }
-    }
-
     fn applies_to(&self, kind: PartKind) -> bool {
         match self.value {
             Value::Concurrency(_) | Value::RateLimit(_) => kind != PartKind::WaitingWebhook,
@@ -53,7 +44,6 @@ impl Variable {
 /// The variables of the process. Their problems are reported later, because the logs depend on them.
 #[derive(Default)]
 pub(crate) struct Variables {
-    unscoped_override_code: bool,
     valid: Vec<Variable>,
     errors: Vec<String>,
     warnings: Vec<String>,
@@ -62,9 +52,8 @@ pub(crate) struct Variables {
 }
 
 impl Variables {
-    pub(super) fn from_process(defaults: &Defaults) -> Self {
-        let mut variables =
-            Self { unscoped_override_code: defaults.unscoped_variables_override_code, ..Self::default() };
+    pub(super) fn from_process() -> Self {
+        let mut variables = Self::default();
         for (name, text) in BTreeSet::from_iter(std::env::vars_os()) {
             variables.add(&name.to_string_lossy(), unquoted(&text.to_string_lossy()));
         }
@@ -101,17 +90,14 @@ impl Variables {
     }
 
     /// Reports the variables that were found to be unknown or invalid since the last call.
-    pub(super) fn check(&mut self, defaults: &Defaults) -> anyhow::Result<()> {
+    pub(super) fn check(&mut self) -> anyhow::Result<()> {
         self.warnings.drain(..).for_each(|warning| tracing::warn!("{warning}"));
-        if defaults.refuses_invalid_variables && !self.errors.is_empty() {
-            anyhow::bail!(self.errors.join("; "));
-        }
-        self.errors.drain(..).for_each(|error| tracing::warn!("a variable is ignored: {error}"));
+        anyhow::ensure!(self.errors.is_empty(), self.errors.join("; "));
         Ok(())
     }
 
     /// Returns the overrides for the part with this scope. The variable that names it most precisely wins.
-    pub(crate) fn overrides(&mut self, scope: &str, code: InCode, kind: PartKind) -> Overrides {
+    pub(crate) fn overrides(&mut self, scope: &str, lease: Duration, kind: PartKind) -> Overrides {
         let full = names::normalize(scope);
         let short = names::normalize(scope.rsplit([':', '/']).next().unwrap_or(scope));
         let mut overrides = Overrides::default();
@@ -126,17 +112,9 @@ impl Variables {
             {
                 variable.is_used = true;
                 let name = &variable.name;
-                if target.is_empty() && !self.unscoped_override_code && variable.is_set_in(code) {
-                    self.warnings.push(format!(
-                        "{name} does not override the value that the code sets for {scope}: set {name}_{full}, or use \
-                         `Service::builder`"
-                    ));
-                    continue;
-                }
                 match variable.value {
-                    Value::Retention(retention) if retention < code.lease => {
-                        too_short =
-                            Some(format!("{name} must be at least {:?}, the lease of {scope}", code.lease));
+                    Value::Retention(retention) if retention < lease => {
+                        too_short = Some(format!("{name} must be at least {lease:?}, the lease of {scope}"));
                     }
                     Value::Concurrency(handlers) => overrides.concurrency = Some(handlers),
                     Value::RateLimit(limit) => overrides.rate_limit = Some(limit),

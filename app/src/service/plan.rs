@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::{Destination, Relay};
 use einmal::worker::HealthCell;
@@ -45,7 +44,6 @@ pub(super) enum Owner {
 }
 
 pub(super) struct Plan {
-    pub(super) defaults: &'static Defaults,
     pub(super) parts: Vec<BuildPart>,
     pub(super) destinations: Vec<(String, Arc<dyn Destination>)>,
     /// The job queues that have a worker here. Handlers may send to them.
@@ -65,9 +63,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(defaults: &'static Defaults) -> Self {
+    pub(super) fn new() -> Self {
         Self {
-            defaults,
             parts: Vec::new(),
             destinations: Vec::new(),
             job_queues: Vec::new(),
@@ -120,10 +117,9 @@ impl Plan {
     }
 
     fn build(mut self, store: Arc<dyn DedupStore>, owner: Owner) -> anyhow::Result<(Parts, ServiceHandle)> {
-        let mut variables = Variables::from_process(self.defaults);
+        let mut variables = Variables::from_process();
         logs::start(variables.json_logs(), owner);
-        variables.check(self.defaults)?;
-        crate::store::apply_defaults(&*store, self.defaults);
+        variables.check()?;
         #[cfg(feature = "http")]
         let serves_http = !self.servers.is_empty();
         #[cfg(not(feature = "http"))]
@@ -138,7 +134,7 @@ impl Plan {
         #[cfg(feature = "metrics-0_25")]
         super::metrics::forwarder::install();
         let outbox = self.build_outbox();
-        let mut wiring = Wiring::new(store, self.defaults, variables, outbox, deadline.drain(), self.traces);
+        let mut wiring = Wiring::new(store, variables, outbox, deadline.drain(), self.traces);
         wiring.clock = self.clock;
         #[cfg(any(feature = "api", feature = "webhook"))]
         {
@@ -152,7 +148,7 @@ impl Plan {
         let deadline = if serves_http || mounted.is_some() { deadline.serving_http() } else { deadline };
         #[cfg(feature = "http")]
         http::add_servers(self.servers, &mut wiring)?;
-        wiring.variables.check(wiring.defaults)?;
+        wiring.variables.check()?;
         wiring.variables.warn_of_unused();
         let relay = build_relay(self.destinations, &mut wiring).context("the relay can't start")?;
         self.publishers.start(&wiring)?;
@@ -213,7 +209,7 @@ fn build_relay(
     if destinations.is_empty() {
         return Ok(None);
     }
-    let mut relay = Relay::builder(Arc::clone(&wiring.store)).defaults(wiring.defaults);
+    let mut relay = Relay::builder(Arc::clone(&wiring.store));
     let mut names = Vec::new();
     for (name, destination) in destinations {
         relay = relay.destination(&name, destination);

@@ -58,12 +58,8 @@ impl Publishers {
         let settings =
             wiring.clock.clone().into_iter().fold(Settings::new(Scope::new("outbox")?), Settings::clock);
         let outbox = wiring.outbox.clone().filter(|_| !self.0.is_closed());
-        let producer = outbox.map(|outbox| {
-            Producer::with_settings(
-                wiring.store.clone(),
-                settings.with_defaults(wiring.defaults).outbox(outbox),
-            )
-        });
+        let producer =
+            outbox.map(|outbox| Producer::with_settings(wiring.store.clone(), settings.outbox(outbox)));
         self.0.send_replace(OutboxState::Started(producer.transpose()?));
         Ok(())
     }

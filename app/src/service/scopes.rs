@@ -2,8 +2,6 @@
 
 use std::any::TypeId;
 
-use einmal::defaults::Defaults;
-use einmal::worker::{HealthCell, IssueKind};
 use einmal::{InvalidSetting, Scope};
 
 /// A worker and its scope.
@@ -32,13 +30,8 @@ pub(crate) struct Scopes(Vec<ScopeUser>);
 
 impl Scopes {
     /// Refuses two consumers that declare the same scope. Other sharing is only logged if the handler is the same,
-    /// as when a webhook has an old and a new path. Otherwise it is refused, or reported in `health`.
-    pub(crate) fn add(
-        &mut self,
-        user: ScopeUser,
-        health: &HealthCell,
-        defaults: &Defaults,
-    ) -> Result<(), InvalidSetting> {
+    /// as when a webhook has an old and a new path. Otherwise it is refused.
+    pub(crate) fn add(&mut self, user: ScopeUser) -> Result<(), InvalidSetting> {
         let ScopeUser { name, scope, declared, handler } = &user;
         for other in self.0.iter().filter(|other| other.scope == *scope) {
             if declared.is_some() && other.declared == *declared {
@@ -58,13 +51,10 @@ impl Scopes {
                  each its own {setting}",
                 other.name
             );
-            if other.handler == *handler {
-                tracing::warn!("{reason}");
-            } else if defaults.refuses_shared_scopes {
+            if other.handler != *handler {
                 return Err(InvalidSetting::new("scope", format!("must be unique, but {reason}")));
-            } else {
-                health.issue(IssueKind::SharedScope).degrade(reason);
             }
+            tracing::warn!("{reason}");
         }
         self.0.push(user);
         Ok(())

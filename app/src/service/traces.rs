@@ -21,23 +21,12 @@ impl<S: DedupStore + Clone> Service<S> {
     /// install a subscriber with the layer of `tracing-opentelemetry` 0.34. With another version of that crate, pass
     /// your own hook to [`on_span`](einmal::worker::WorkerBuilder::on_span) in [`configure`](crate::Consumer::configure).
     ///
+    /// The spans are exported under the names of those conventions, such as `process orders` and `send invoices`.
+    ///
     /// A failed run or delivery has the error status, and an `error.type` of `failed`, `rejected`, `parked`,
     /// `unavailable`, `commit_refused`, `store`, `panic` or `timeout`.
     #[doc(alias("opentelemetry", "tracing"))]
     pub fn continue_traces(mut self) -> Self {
-        if self.plan.defaults.conventional_span_names {
-            return self.conventional_span_names();
-        }
-        self.plan.traces.get_or_insert(TraceHooks { on_delivery, on_outgoing, headers });
-        self
-    }
-
-    /// Use [`continue_traces`](Self::continue_traces) instead, which does the same under [`Service::builder`].
-    ///
-    /// Under `Service::new`, only this method also exports spans under the names of OpenTelemetry's semantic
-    /// conventions: `process orders` instead of `einmal.attempt`, and `send invoices` instead of `einmal.deliver`.
-    #[doc(hidden)]
-    pub fn conventional_span_names(mut self) -> Self {
         self.plan.traces =
             Some(TraceHooks { on_delivery: name_delivery, on_outgoing: name_outgoing, headers });
         self

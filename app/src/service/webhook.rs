@@ -88,7 +88,8 @@ type BuildAccepting = dyn FnOnce(WebhookReceiverBuilder, &Wiring) -> Result<(Web
 
 fn waiting(path: String, receiver: WebhookReceiverBuilder, build: Box<BuildWaiting>) -> BuildPart {
     mount(path, receiver, move |receiver, wiring, path| {
-        let overrides = |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::WaitingWebhook);
+        let overrides =
+            |scope: &str, lease| wiring.variables.overrides(scope, lease, PartKind::WaitingWebhook);
         let receiver = build(receiver.with_overrides(overrides))?;
         wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
         Ok(receiver)
@@ -103,13 +104,13 @@ fn accepting(
 ) -> BuildPart {
     mount(path, receiver, move |receiver, wiring, path| {
         let overrides =
-            |scope: &str, code| wiring.variables.overrides(scope, code, PartKind::AcceptedWebhook);
+            |scope: &str, lease| wiring.variables.overrides(scope, lease, PartKind::AcceptedWebhook);
         let receiver = receiver.with_overrides(overrides);
         let (receiver, worker) = build(receiver, wiring)?;
         let health = worker.health().clone();
         let stop = wiring.stop_serving.clone();
         let user = ScopeUser::webhook(path, worker.jobs().name(), handler_type);
-        wiring.scopes.add(user, &health, wiring.defaults)?;
+        wiring.scopes.add(user)?;
         let run = Box::pin(async move { worker.run(stop).await.map_err(without_repeats) });
         wiring.add_worker(format!("the worker of the webhook {path}"), health, false, run);
         Ok(receiver)

@@ -5,10 +5,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::defaults::Defaults;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
-use einmal::worker::{Adapter, HealthCell, Summary, WorkerBuilder, WorkerConfig};
+use einmal::worker::{Adapter, HealthCell, Summary, WorkerBuilder};
 use einmal::{Clock, DedupStore, Delivery, Run};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -50,7 +49,6 @@ pub(crate) struct TraceHooks {
 
 pub(crate) struct Wiring {
     pub(crate) store: Arc<dyn DedupStore>,
-    pub(crate) defaults: &'static Defaults,
     pub(crate) variables: Variables,
     pub(crate) outbox: Option<Outbox>,
     /// How long running handlers may continue after `stop`.
@@ -78,7 +76,6 @@ pub(crate) struct Wiring {
 impl Wiring {
     pub(super) fn new(
         store: Arc<dyn DedupStore>,
-        defaults: &'static Defaults,
         variables: Variables,
         outbox: Option<Outbox>,
         drain: Duration,
@@ -87,7 +84,6 @@ impl Wiring {
         let health = store.local_state().map(|state| (STORE.to_owned(), state.health().clone()));
         Self {
             store,
-            defaults,
             variables,
             outbox,
             drain,
@@ -107,16 +103,16 @@ impl Wiring {
         }
     }
 
-    /// Applies the defaults that every worker of a service has.
+    /// Gives a worker the service's clock, drain period and outbox.
     pub(crate) fn with_defaults<A: Adapter>(&self, builder: WorkerBuilder<A>) -> WorkerBuilder<A> {
         let builder = self.clock.clone().into_iter().fold(builder, WorkerBuilder::clock);
-        self.warn_if_unused(builder.worker_config().drain);
-        let builder = builder.with_defaults(self.defaults).drain(self.drain);
+        self.warn_if_unused(builder.explicit_drain());
+        let builder = builder.drain(self.drain);
         self.outbox.clone().into_iter().fold(builder, WorkerBuilder::outbox)
     }
 
-    fn warn_if_unused(&self, drain: Duration) {
-        if drain != self.drain && drain != WorkerConfig::default().drain {
+    fn warn_if_unused(&self, drain: Option<Duration>) {
+        if let Some(drain) = drain.filter(|drain| *drain != self.drain) {
             tracing::warn!(
                 ?drain,
                 "the `drain` of a webhook or a long-running operation has no effect in a service: set `shutdown_timeout` instead"

@@ -30,7 +30,7 @@ impl<L> fmt::Debug for CustomSource<L> {
 /// # Your own source
 impl Consumer<CustomSource> {
     /// Creates a consumer of any [source of deliveries](worker::Source), such as a channel or the test kit's
-    /// `ManualSource`. Deliveries are [ordered](Self::lanes) by partition, and dead letters go to the store. If the
+    /// `ManualSource`. Deliveries are [ordered](Self::order_by_key) by partition, and dead letters go to the store. If the
     /// source ends, the service fails.
     ///
     /// ```
@@ -52,7 +52,7 @@ impl Consumer<CustomSource> {
 /// # Another broker
 impl<L: Default + Send + 'static> Consumer<CustomSource<L>> {
     /// Creates a consumer of a broker adapter from another crate. `run` runs the adapter's worker until the token is
-    /// cancelled. Deliveries are [ordered](Self::lanes) by partition.
+    /// cancelled. Deliveries are [ordered](Self::order_by_key) by partition.
     ///
     /// ```
     /// # use einmal_app::Consumer;
@@ -110,7 +110,9 @@ impl<L: Default> Adapter for CustomSource<L> {
 }
 
 impl<L: Default + Send + 'static> Source for CustomSource<L> {
-    const LANES: Lanes = Lanes::Partition;
+    fn default_lanes(&self) -> Lanes {
+        Lanes::Partition
+    }
 
     fn describe(&self) -> String {
         format!("the consumer {}", self.scope)

@@ -4,10 +4,10 @@
 //! methods of the same names but no common trait.
 
 /// Implements `Adapter` for a source whose field `config` is the builder of the broker's own adapter. `scope` is the
-/// field with the default scope, and `defaults` is a function that completes the user's settings.
+/// field with the default scope.
 #[cfg(any(feature = "amqp", feature = "mqtt", feature = "nats", feature = "sqs"))]
 macro_rules! adapter {
-    ($source:ty, scope: $scope:ident, dead_letters: $dead_letters:ty, worker: $worker:ty $(, defaults: $defaults:path)?) => {
+    ($source:ty, scope: $scope:ident, dead_letters: $dead_letters:ty, worker: $worker:ty) => {
         impl einmal::worker::Adapter for $source {
             type Letters = $dead_letters;
             type Worker = $worker;
@@ -28,7 +28,6 @@ macro_rules! adapter {
                 chosen: einmal::worker::Chosen<$dead_letters>,
                 worker: impl FnOnce(einmal::Settings) -> Result<einmal::worker::Worker, Self::Error>,
             ) -> Result<$worker, Self::Error> {
-                $(let chosen = $defaults(chosen);)?
                 einmal::worker::Adapter::join(self.config.build()?, chosen, worker)
             }
         }

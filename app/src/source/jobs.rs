@@ -30,7 +30,9 @@ impl From<&Jobs> for Consumer<Jobs> {
 }
 
 impl Source for Jobs {
-    const LANES: Lanes = Lanes::None;
+    fn default_lanes(&self) -> Lanes {
+        Lanes::None
+    }
 
     fn describe(&self) -> String {
         format!("the worker of {}", self.name())

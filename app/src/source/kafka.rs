@@ -12,7 +12,7 @@ use einmal_kafka::{
 };
 
 use super::environment::Environment;
-use super::{Source, SpanFields, forward, with_log_retention};
+use super::{Source, SpanFields, forward};
 use crate::consumer::Consumer;
 
 /// The connection settings of a Kafka cluster. It creates consumers and destinations, and does not connect itself.
@@ -252,12 +252,14 @@ impl KafkaTopics {
         let config = password.into_iter().fold(config, KafkaConfigBuilder::password);
         let config = tokens.into_iter().fold(config, KafkaConfigBuilder::token_provider);
         let config = changes.into_iter().fold(config, |config, change| change(config)).build()?;
-        config.join(with_log_retention(chosen), worker)
+        config.join(chosen, worker)
     }
 }
 
 impl Source for KafkaTopics {
-    const LANES: Lanes = Lanes::Partition;
+    fn default_lanes(&self) -> Lanes {
+        Lanes::Partition
+    }
 
     fn describe(&self) -> String {
         format!("the Kafka consumer of {}", self.topics.join(", "))

@@ -102,7 +102,7 @@ impl Mqtt {
         let config = MqttConfig::builder(self.connection(), filter, name);
         Consumer::new(MqttTopics { name: name.to_owned(), config })
             .client_id(format!("{}{name}", self.client_id_prefix))
-            .scope(name)
+            .with_default_scope(name)
     }
 
     /// Creates a destination that publishes to `topic`, for [`Service::destination`](crate::Service::destination).
@@ -159,7 +159,9 @@ impl Consumer<MqttTopics> {
 forward::adapter!(MqttTopics, scope: name, dead_letters: JobLetters, worker: MqttWorker);
 
 impl Source for MqttTopics {
-    const LANES: Lanes = Lanes::Key;
+    fn default_lanes(&self) -> Lanes {
+        Lanes::Key
+    }
 
     fn describe(&self) -> String {
         format!("the MQTT consumer {}", self.name)

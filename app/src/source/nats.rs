@@ -10,7 +10,7 @@ use einmal_nats::{
 };
 
 use super::tls::read_tls;
-use super::{Source, SpanFields, forward, with_log_retention};
+use super::{Source, SpanFields, forward};
 use crate::consumer::Consumer;
 
 const URL: Names = &["NATS_URL", "EINMAL_NATS_URL"];
@@ -107,7 +107,7 @@ impl Nats {
     /// Reads `stream` through the durable consumer `name`, which is created if it is missing, and is also the
     /// [scope](Consumer::scope). [Every broker has this method](crate#changing-the-broker).
     pub fn subscribe(&self, stream: impl Into<String>, name: &str) -> Consumer<NatsStream> {
-        self.consumer(stream, name).declare().scope(name)
+        self.consumer(stream, name).declare().with_default_scope(name)
     }
 
     /// Creates a destination that publishes to `subject`, for [`Service::destination`](crate::Service::destination).
@@ -176,13 +176,6 @@ impl Consumer<NatsStream> {
         self.configure_client(|config| config.filter(subject))
     }
 
-    /// Handles the messages of each subject in order. That order holds neither across replicas nor after a crash,
-    /// unless the consumer's `MaxAckPending` is 1. Prefer [`order_by_key`](Self::order_by_key), which every broker has.
-    #[doc(hidden)]
-    pub fn order_by_subject(self) -> Self {
-        self.lanes(Lanes::Key)
-    }
-
     /// Also publishes dead letters to `subject`, whose stream must exist or be declared. By default they are only in
     /// the store.
     pub fn dead_letter_subject(mut self, subject: impl Into<String>) -> Self {
@@ -197,10 +190,12 @@ impl Consumer<NatsStream> {
     }
 }
 
-forward::adapter!(NatsStream, scope: scope, dead_letters: DeadLetterSubject, worker: NatsWorker, defaults: with_log_retention);
+forward::adapter!(NatsStream, scope: scope, dead_letters: DeadLetterSubject, worker: NatsWorker);
 
 impl Source for NatsStream {
-    const LANES: Lanes = Lanes::None;
+    fn default_lanes(&self) -> Lanes {
+        Lanes::None
+    }
 
     fn describe(&self) -> String {
         format!("the NATS consumer {}", self.scope)

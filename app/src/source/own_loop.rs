@@ -109,7 +109,7 @@ impl Consumer<CustomSource> {
     /// | `lease` of the policy | 10 s | On a shared store, the loop waits that long for the claim of a killed process. |
     ///
     /// Concurrent calls for one partition or queue run in the order in which you call [`process`](Processor::process),
-    /// whatever the [concurrency](Self::concurrency), unless you call `order_by_key` or set other [lanes](Self::lanes).
+    /// whatever the [concurrency](Self::concurrency), unless you call `order_by_key` or [`unordered`](Self::unordered).
     /// A batch handler gets only the messages of concurrent calls.
     #[doc(alias("lapin", "rdkafka", "own_loop"))]
     pub fn from_loop(scope: impl Into<String>) -> (Self, Processor) {
@@ -135,6 +135,7 @@ fn connect(scope: String) -> (Consumer<CustomSource>, Processor) {
             report.send_replace(result.as_ref().err().map(|error| format!("{error:#}")));
             result
         });
+    // This is the default of a loop anyway, but the test harness can't tell a loop from another source.
     (consumer.durable_retries(None), processor)
 }
 

@@ -1,9 +1,10 @@
 //! [`RabbitMq`], the connection settings of a broker, and its queues as the source of a consumer.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use einmal::connect::trimmed;
-use einmal::worker::Lanes;
+use einmal::worker::{Lanes, WorkerBuilder};
 use einmal::{InvalidSetting, Password, Tls};
 use einmal_amqp::lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
 use einmal_amqp::lapin::types::FieldTable;
@@ -126,13 +127,13 @@ impl RabbitMq {
         let config = self.user.iter().fold(config, AmqpConfigBuilder::user);
         let config = self.vhost.iter().fold(config, AmqpConfigBuilder::vhost);
         let config = self.password.clone().into_iter().fold(config, AmqpConfigBuilder::password);
-        Consumer::new(RabbitMqQueue { queue, config })
+        Consumer::new(RabbitMqQueue { queue, config, order_headers: BTreeSet::new() })
     }
 
     /// Creates a consumer of [`queue`](Self::queue) with the [scope](Consumer::scope) `name`.
     /// [Every broker has this method](crate#changing-the-broker).
     pub fn subscribe(&self, queue: impl Into<String>, name: &str) -> Consumer<RabbitMqQueue> {
-        self.queue(queue).scope(name)
+        self.queue(queue).with_default_scope(name)
     }
 
     /// Creates a destination that publishes to `queue`, for [`Service::destination`](crate::Service::destination).
@@ -202,6 +203,8 @@ fn read_url(environment: &Environment) -> Result<String, InvalidSetting> {
 pub struct RabbitMqQueue {
     queue: String,
     config: AmqpConfigBuilder,
+    /// The headers that were passed to `order_by_header`.
+    order_headers: BTreeSet<String>,
 }
 
 /// # RabbitMQ
@@ -274,9 +277,12 @@ impl Consumer<RabbitMqQueue> {
     /// Handles messages in order if they have the same value in the header `name`. Across replicas, that also needs a
     /// [single active consumer](Queues::single_active_consumer).
     ///
-    /// A batch has only one value, unless you call [`order_by_key`](Self::order_by_key) afterwards.
-    pub fn order_by_header(self, name: impl Into<String>) -> Self {
-        self.lanes(Lanes::Key).configure_client(|config| config.order_key(OrderKey::Header(name.into())))
+    /// A batch has only one value, unless you call [`order_by_key`](Self::order_by_key) too.
+    pub fn order_by_header(mut self, name: impl Into<String>) -> Self {
+        let name = name.into();
+        self.source.order_headers.insert(name.to_ascii_lowercase());
+        self.configure(WorkerBuilder::with_key_lanes)
+            .configure_client(|config| config.order_key(OrderKey::Header(name)))
     }
 
     /// Gives access to all settings of the RabbitMQ consumer, such as replies.
@@ -289,10 +295,21 @@ impl Consumer<RabbitMqQueue> {
 forward::adapter!(RabbitMqQueue, scope: queue, dead_letters: DeadLetterQueue, worker: AmqpWorker);
 
 impl Source for RabbitMqQueue {
-    const LANES: Lanes = Lanes::None;
+    fn default_lanes(&self) -> Lanes {
+        Lanes::None
+    }
 
     fn describe(&self) -> String {
         format!("the RabbitMQ consumer of {}", self.queue)
+    }
+
+    fn check(&self) -> Result<(), InvalidSetting> {
+        if self.order_headers.len() > 1 {
+            let problem =
+                "is called for several headers, but a message has one ordering key: remove the earlier calls";
+            return Err(InvalidSetting::new("order_by_header", problem));
+        }
+        Ok(())
     }
 
     fn span_fields(&self) -> SpanFields {

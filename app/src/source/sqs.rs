@@ -79,14 +79,13 @@ impl Sqs {
     pub fn queue(&self, queue: impl Into<String>) -> Consumer<SqsQueue> {
         let queue = queue.into();
         let name = queue.rsplit(['/', '@']).next().unwrap_or_default().to_owned();
-        let lanes = if name.ends_with(".fifo") { Lanes::Key } else { Lanes::None };
-        Consumer::new(SqsQueue { name, config: SqsConfig::builder(self.client(), queue) }).lanes(lanes)
+        Consumer::new(SqsQueue { name, config: SqsConfig::builder(self.client(), queue) })
     }
 
     /// Creates a consumer of [`queue`](Self::queue) with the [scope](Consumer::scope) `name`.
     /// [Every broker has this method](crate#changing-the-broker).
     pub fn subscribe(&self, queue: impl Into<String>, name: &str) -> Consumer<SqsQueue> {
-        self.queue(queue).scope(name)
+        self.queue(queue).with_default_scope(name)
     }
 
     /// Creates a destination that sends to the queue with this name or URL, for
@@ -117,8 +116,8 @@ impl Consumer<SqsQueue> {
     /// [must never reuse](einmal_sqs::sqs_deduplication_id). Like [`id_at`](Self::id_at), this replaces the default
     /// sources.
     pub fn id_from_deduplication_id(mut self) -> Self {
-        self.id_sources.push(einmal_sqs::sqs_deduplication_id());
-        self.id_header.get_or_insert_with(|| "sqs-deduplication-id".to_owned());
+        self.ids.sources.push(einmal_sqs::sqs_deduplication_id());
+        self.ids.header.get_or_insert_with(|| "sqs-deduplication-id".to_owned());
         self
     }
 
@@ -139,7 +138,9 @@ impl Consumer<SqsQueue> {
 forward::adapter!(SqsQueue, scope: name, dead_letters: DeadLetterQueue, worker: SqsWorker);
 
 impl Source for SqsQueue {
-    const LANES: Lanes = Lanes::None;
+    fn default_lanes(&self) -> Lanes {
+        if self.name.ends_with(".fifo") { Lanes::Key } else { Lanes::None }
+    }
 
     fn describe(&self) -> String {
         format!("the SQS consumer of {}", self.name)

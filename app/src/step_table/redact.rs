@@ -10,7 +10,7 @@ type DynError = dyn Error + Send + Sync;
 
 /// Redacts the `sqlx::Error` in an `Option<E>`, if `E` is that error or an `anyhow::Error` or a box around it.
 pub(crate) fn redact(error: &mut dyn Any) {
-    // Released programs may classify the errors of ordinary steps by their text.
+    // A program may classify the errors of ordinary steps by their text.
     if !einmal::__private::is_in_transactional_step() {
         return;
     }

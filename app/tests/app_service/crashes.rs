@@ -225,7 +225,7 @@ async fn dead_letter_fails_although_nothing_repeats() {
         Ok(())
     }
     let wrong = test(|_, provider| create(false, provider)).allow_parking(|_| true);
-    fails(wrong, "crash before the commit", "dead-lettered (attempts): already exists").await;
+    fails(wrong, "crash before the commit", "not settled after 50 deliveries: already exists").await;
     passes(test(|_, provider| create(true, provider)), &["account"]).await;
 }
 
@@ -330,8 +330,11 @@ async fn test_that_would_show_nothing_is_an_error() {
     static RUNS: AtomicU64 = AtomicU64::new(0);
     let name = || if RUNS.fetch_add(1, Ordering::Relaxed) == 0 { "heads" } else { "tails" };
     is_unusable(test(move |_, bank| async move { bank.call(name()).await }), "two clean runs").await;
-    is_unusable(test(async |_, _| anyhow::bail!("no")), "in a clean run, the message was dead-lettered")
-        .await;
+    is_unusable(
+        test(async |_, _| Ok(Err(anyhow::anyhow!("no")).permanent()?)),
+        "in a clean run, the message was dead-lettered",
+    )
+    .await;
     let outage = test(async |_, _| Ok(Err(anyhow::anyhow!("no")).unavailable()?));
     is_unusable(outage, "not settled after 50 deliveries").await;
     is_unusable(test(charge_with_key).only("typo"), AFTER_CHARGE).await;

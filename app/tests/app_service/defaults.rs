@@ -1,4 +1,4 @@
-//! The defaults of `Service::builder`, next to the released ones of `Service::new`.
+//! The defaults of a service, and how settings combine with them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,30 +9,27 @@ use einmal::{
 };
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::webhook::{Provider, WebhookReceiver};
-use einmal_app::{Consumer, DurableRetries, Jobs, Lanes, Policy, Router, Service, Unknown, axum, handler};
+use einmal_app::{Consumer, Jobs, Policy, Router, Service, Unknown, axum, handler};
 use einmal_test_support::logs::Logs;
 use einmal_testkit::{ManualClock, manual_source};
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tracing::instrument::WithSubscriber;
 
-use crate::common::{Running, jobs_with, listener, refusal};
+use crate::common::{jobs_with, listener, refusal};
 use crate::http::receiver;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 async fn nothing() {}
 
-/// Starts and stops a service of each kind, and returns the logs of `Service::new` and `Service::builder`.
-async fn logs(add: impl Fn(Service<MemoryStore>, Consumer<Jobs>) -> Service<MemoryStore>) -> [String; 2] {
-    let log = async |new: fn(MemoryStore) -> Service<MemoryStore>| {
-        let (store, logs) = (MemoryStore::default(), Logs::default());
-        let jobs = Consumer::jobs(&jobs_with(&store, &[]).await);
-        let service = add(new(store), jobs).serve(listener().0, axum::Router::new());
-        service.run_until(async {}).with_subscriber(logs.subscriber(tracing::Level::INFO)).await.unwrap();
-        logs.text()
-    };
-    [log(Service::new).await, log(Service::builder).await]
+/// Starts and stops a service, and returns its log.
+async fn logs(add: impl FnOnce(Service<MemoryStore>, Consumer<Jobs>) -> Service<MemoryStore>) -> String {
+    let (store, logs) = (MemoryStore::default(), Logs::default());
+    let jobs = Consumer::jobs(&jobs_with(&store, &[]).await);
+    let service = add(Service::builder(store), jobs).serve(listener().0, axum::Router::new());
+    service.run_until(async {}).with_subscriber(logs.subscriber(tracing::Level::INFO)).await.unwrap();
+    logs.text()
 }
 
 #[track_caller]
@@ -41,86 +38,65 @@ fn assert_count(log: &str, text: &str, count: usize) {
 }
 
 #[tokio::test]
-async fn second_policy_adds_to_the_first_or_is_reported() {
+async fn second_policy_adds_to_the_first() {
     let first = Policy::builder().max_attempts(7).time_limit(2 * HOUR).build().unwrap();
     let second = Policy::builder().time_limit(HOUR).build().unwrap();
-    let [released, recommended] = logs(|service, jobs| {
+    let log = logs(|service, jobs| {
         service
             .consume(jobs.policy(first).policy(second), handler(nothing))
             .webhook("/w", receiver("w").policy(first).policy(second), handler(nothing))
             .accept_webhook("/a", receiver("a").policy(first).policy(second), handler(nothing))
     })
     .await;
-    assert_count(&recommended, "time_limit=1h max_attempts=7", 3);
-    assert_count(&recommended, "circuit_breaker=false durable_retries=true retry_period=63s retention=8d", 1);
-    assert_count(&recommended, "no effect", 0);
-    assert_count(&released, "true durable_retries=false retention=1d time_limit=1h max_attempts=5", 1);
+    assert_count(&log, "time_limit=1h max_attempts=7", 3);
+    assert_count(&log, "circuit_breaker=false durable_retries=true max_age=18h retention=8d", 1);
+    assert_count(&log, "no effect", 0);
 }
 
 #[tokio::test]
 async fn stripe_ids_outlast_manual_resends_unless_a_retention_is_set() {
     let stripe = Provider::stripe(["whsec_test"]).unwrap();
     let two_days = Policy::builder().retention(48 * HOUR).build().unwrap();
-    for (provider, policy, expected) in [
-        (stripe.clone(), Policy::default(), ["31d", "31d"]),
-        (stripe.clone(), two_days, ["2d", "2d"]),
-        (stripe.repeats_for(15 * 24 * HOUR), Policy::default(), ["16d", "16d"]),
-        (Provider::github(["secret"]).unwrap(), Policy::default(), ["8d", "8d"]),
+    for (provider, policy, retention) in [
+        (stripe.clone(), Policy::default(), "31d"),
+        (stripe.clone(), two_days, "2d"),
+        (stripe.repeats_for(15 * 24 * HOUR), Policy::default(), "16d"),
+        (Provider::github(["secret"]).unwrap(), Policy::default(), "8d"),
     ] {
         let receiver = |name| WebhookReceiver::builder(provider.clone(), name).policy(policy);
-        let logs = logs(|service, _| {
+        let log = logs(|service, _| {
             let service = service.webhook("/w", receiver("w"), handler(nothing));
             service.accept_webhook("/a", receiver("a"), handler(nothing))
         })
         .await;
-        for (log, retention) in logs.iter().zip(expected) {
-            assert_count(log, &format!("retention={retention} "), 2);
-        }
+        assert_count(&log, &format!("retention={retention} "), 2);
     }
 }
 
 #[tokio::test]
 async fn group_of_settings_keeps_every_earlier_value() {
-    logs(|service, jobs| {
-        let jobs = jobs.configure(|builder| {
-            let limits = Limits { waiting: 9, ..Limits::default() };
-            let builder = builder.limits(Limits { bytes: 7, ..Limits::default() });
-            let builder = builder.worker(WorkerConfig { limits, ..WorkerConfig::default() });
-            assert_eq!(builder.worker_config().limits, Limits { bytes: 7, ..limits });
-            builder
-        });
-        service.consume(jobs, handler(nothing))
+    let (_broker, source) = manual_source();
+    let log = logs(|service, _| {
+        let consumer = Consumer::from_source(source, "ledger").order_by_key().durable_retries(None);
+        let consumer = consumer.limits(Limits { handlers: 3, ..Limits::default() }).limits(Limits::default());
+        service
+            .consume(consumer.configure(|builder| builder.worker(WorkerConfig::default())), handler(nothing))
     })
     .await;
-    let [released, recommended] = logs(|service, jobs| {
-        let jobs = jobs
-            .lanes(Lanes::Key)
-            .limits(Limits { handlers: 3, ..Limits::default() })
-            .limits(Limits::default());
-        let jobs = jobs.configure(|builder| {
-            let builder = builder.worker(WorkerConfig::default());
-            tracing::info!(chosen = ?builder.worker_config().lanes);
-            builder
-        });
-        service.consume(jobs, handler(nothing))
-    })
-    .await;
-    assert_count(&recommended, "has no effect after `lanes`", 1);
-    assert!(released.contains("chosen=Partition") && released.contains("concurrency=64"), "{released}");
-    assert!(recommended.contains("chosen=Key") && recommended.contains("concurrency=3"), "{recommended}");
+    assert_count(&log, "lanes=Key concurrency=3", 1);
+    assert_count(&log, "WARN", 0);
 }
 
 #[tokio::test]
 async fn settings_that_do_not_apply_are_reported_once() {
-    let policy =
-        Policy::builder().pipeline(1).fail_fast(1, HOUR).on_late(OnLate::DeadLetter).build().unwrap();
-    let [_, log] = logs(|service, jobs| {
+    let policy = Policy::builder().pipeline(1).on_late(OnLate::DeadLetter).build().unwrap();
+    let log = logs(|service, jobs| {
         let jobs = jobs.policy(policy).concurrency(2000).inbox_mode(InboxMode::SingleWrite);
         let hook = receiver("w").worker(WorkerConfig { drain: HOUR, ..WorkerConfig::default() });
         service.consume(jobs, handler(nothing)).webhook("/w", hook, handler(nothing))
     })
     .await;
-    for setting in ["`pipeline`", "`fail_fast`", "`on_late`", "`concurrency`", "`inbox_mode`", "`worker`"] {
+    for setting in ["`pipeline`", "`on_late`", "`concurrency`", "`inbox_mode`", "`worker`"] {
         assert_count(&log, setting, 1);
     }
 }
@@ -149,19 +125,13 @@ async fn only_key_limits_that_are_set_apply() {
         let config = max_keys.into_iter().fold(config, |config, max| config.max_keys(max));
         let config = per_scope.into_iter().fold(config, |config, max| config.max_keys_per_scope(max));
         let store = SledStore::open(config.build().unwrap()).await.unwrap();
-        assert_eq!(store.stats().await.unwrap().keys_left, Some(1_000_000));
-        let (sender, keys_left) = tokio::sync::oneshot::channel();
-        let running = Running::start(Service::builder(store.clone()).task("stats", async move |_| {
-            sender.send(store.stats().await?.keys_left).unwrap();
-            Ok(())
-        }));
-        assert_eq!(keys_left.await.unwrap(), Some(expected));
-        running.stop().await.unwrap();
+        assert_eq!(store.stats().await.unwrap().keys_left, Some(expected));
     }
 }
 
 #[tokio::test]
-async fn store_of_a_service_has_no_limit_on_keys() {
+async fn only_the_memory_store_limits_its_keys_by_default() {
+    assert_eq!(MemoryStore::default().stats().await.unwrap().keys_left, Some(1_000_000));
     let directory = tempfile::tempdir().unwrap();
     let store = einmal_app::store::sled(directory.path()).await.unwrap();
     assert_eq!(store.stats().await.unwrap().keys_left, Some(usize::MAX as u64));
@@ -196,30 +166,26 @@ async fn harness_runs_with_the_settings_and_defaults_of_a_consumer() {
 
 #[tokio::test]
 async fn start_says_how_soon_max_attempts_ends_the_retries() {
-    for (attempts, period, warnings) in [(3, "retry_period=3s", 1), (23, "retry_period=137min", 0)] {
+    for (attempts, warnings) in [(3, 1), (23, 0)] {
         let policy = Policy::builder().max_attempts(attempts).build().unwrap();
-        let [_, log] = logs(|service, jobs| service.consume(jobs.policy(policy), handler(nothing))).await;
-        assert_count(&log, period, 1);
-        assert_count(&log, "ends the retries after about", warnings);
+        let log = logs(|service, jobs| service.consume(jobs.policy(policy), handler(nothing))).await;
+        assert_count(&log, "ends the retries after about 3s instead of 18h", warnings);
+        assert_count(&log, "WARN", warnings);
     }
 }
 
 #[tokio::test]
-async fn start_warns_that_overtake_breaks_strict_partition_order() {
-    for overtake in [false, true] {
-        let brokers = std::cell::RefCell::new(Vec::new());
-        let [_, log] = logs(|service, _| {
-            let (broker, source) = manual_source();
-            brokers.borrow_mut().push(broker);
-            let strict = Consumer::from_source(source, "ledger").strict_partition_order();
-            service.consume(
-                strict.durable_retries(DurableRetries::default().overtake(overtake)),
-                handler(nothing),
-            )
-        })
-        .await;
-        assert_count(&log, "the order is not strict", overtake.into());
+async fn harness_without_a_consumer_has_the_same_defaults() {
+    let clock = ManualClock::new();
+    let store = MemoryStore::new(MemoryConfig::default(), clock.shared());
+    let failing = handler(|| async { Err::<(), _>(Failure::retry("the bank is down")) });
+    let test = Harness::with_store(store, failing).settings(|settings| settings.clock(clock.shared()));
+    for _ in 0..17 {
+        assert_eq!(test.deliver("a", &1).await, Outcome::Retry);
+        clock.advance(HOUR);
     }
+    clock.advance(2 * HOUR);
+    assert_eq!(test.deliver("a", &1).await, Outcome::DeadLettered);
 }
 
 #[tokio::test]

@@ -30,8 +30,7 @@ async fn start_and_stop(constructor: &str) {
         Consumer::jobs(&jobs).concurrency(2).rate_limit(RateLimit::per_second(1))
     };
     let policy = Policy::builder().retention(Duration::from_secs(7200)).build().unwrap();
-    let new = if constructor == "new" { Service::new } else { Service::builder };
-    let service = new(store.clone())
+    let service = Service::builder(store.clone())
         .consume(jobs("send-mail"), handler(nothing))
         .consume(jobs("exports").policy(policy), handler(nothing))
         .accept_webhook("/a", receiver("shop"), handler(nothing))
@@ -89,10 +88,8 @@ async fn variables_override_the_code() {
 fn mistakes_are_named() {
     for (constructor, variables, expected) in [
         ("builder", "EINMAL_RETENTION=7", "refused: EINMAL_RETENTION must be a duration with a unit"),
-        ("new", "EINMAL_RETENTION=7", "ignored: EINMAL_RETENTION must be"),
         ("builder", "EINMAL_RETENTION=5s", "refused: EINMAL_RETENTION must be at least 30s"),
-        ("new", "EINMAL_RETENTION=10s", "ignored: EINMAL_RETENTION must be at least 30s"),
-        ("new", "EINMAL_RETENTION_SHOP=10s", "ignored: EINMAL_RETENTION_SHOP must be at least 30s"),
+        ("builder", "EINMAL_RETENTION_SHOP=10s", "refused: EINMAL_RETENTION_SHOP must be at least 30s"),
         ("builder", "EINMAL_RATE_LIMIT=5k/s", "refused: EINMAL_RATE_LIMIT must be"),
         ("builder", "EINMAL_SHOP_CONCURRENCY=1 EINMAL_CONCURRENCY_SHOP=2", "have different values"),
         ("builder", "EINMAL_CONCURENCY=7", "did you mean EINMAL_CONCURRENCY?"),
@@ -101,11 +98,10 @@ fn mistakes_are_named() {
         ("builder", "EINMAL_CONCURRENCY_BILLING=7", "EINMAL_CONCURRENCY_BILLING has no effect"),
         ("builder", "RUST_LOG=shop=debug", "RUST_LOG hides"),
         ("start", "RUST_LOG=info", "has no `tracing` subscriber"),
-        ("new", "RUST_LOG=einmal_app=info", "RUST_LOG hides"),
+        ("builder", "RUST_LOG=einmal_app=info", "RUST_LOG hides"),
         ("start after filter", "OTHER=1", "add `einmal=warn`"),
     ] {
         let log = log(constructor, variables);
-        assert!(constructor != "new" || !log.contains("refused"), "{log}");
         assert!(log.contains(expected), "{variables}: {log}");
     }
     let log =
@@ -128,20 +124,6 @@ fn remedy_is_printed_only_if_the_feature_logs_has_probably_silenced_the_applicat
         let log = log(constructor, variables);
         assert_eq!(log.matches("`default-features = false`").count(), expected, "{constructor}: {log}");
     }
-}
-
-#[test]
-fn unscoped_variables_yield_to_the_code_of_a_released_service() {
-    let log = log(
-        "new",
-        "EINMAL_LOG_FORMAT=json EINMAL_CONCURRENCY=8 EINMAL_CONCURRENCY_SEND_MAIL=3 EINMAL_RATE_LIMIT=9 \
-         EINMAL_RETENTION=36h",
-    );
-    assert_eq!(
-        settings(&log),
-        json!([[3, "1 per 1s", "36h"], [2, "1 per 1s", "2h"], [8, "9 per 1s", "31d"], [null, null, "31d"]])
-    );
-    assert!(log.contains("set EINMAL_RETENTION_JOBS_EXPORTS"), "{log}");
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub(crate) fn receiver(endpoint: &str) -> WebhookReceiverBuilder {
 async fn probes_follow_the_health_of_the_parts_and_the_shutdown() {
     let ((ops, address), health, may_end) = (listener(), HealthCell::default(), CancellationToken::new());
     let ending = may_end.clone();
-    let service = Service::new(MemoryStore::default()).health("the cache", health.clone()).serve_ops(ops);
+    let service = Service::builder(MemoryStore::default()).health("the cache", health.clone()).serve_ops(ops);
     let running = Running::start(service.task("slow", async move |_| {
         ending.cancelled().await;
         Ok(())
@@ -50,7 +50,7 @@ async fn metrics_have_descriptions_and_buckets() {
     // All tests of this process share the recorder, so the queue's name is unique.
     let jobs = einmal_app::Jobs::builder(store.clone(), "metered").build().unwrap();
     jobs.enqueue(einmal_app::Job::new("a", "1")).await.unwrap();
-    let service = Service::new(store).consume(jobs, Plain(forward));
+    let service = Service::builder(store).consume(jobs, Plain(forward));
     let running = Running::start(service.destination("out", sent.clone()).serve_ops(ops));
     until("the message", || sent.messages().len() == 1).await;
     let (_, page) = get(address, "/metrics").await;
@@ -69,7 +69,7 @@ async fn metrics_have_descriptions_and_buckets() {
 async fn admin_page_is_mounted_behind_its_token() {
     const TOKEN: &str = "a-token-of-twenty-bytes";
     let (ops, address) = listener();
-    let service = Service::new(MemoryStore::default()).destination("out", Collect::default());
+    let service = Service::builder(MemoryStore::default()).destination("out", Collect::default());
     let running = Running::start(service.serve_ops(ops).admin("the shop", |admin| admin.token(TOKEN)));
     assert_ne!(get(address, "/admin/overview").await.0, 200);
     let (status, page) =
@@ -91,7 +91,7 @@ async fn request_in_flight_gets_its_response_during_the_shutdown() {
     });
     let request = tokio::spawn(get(address, "/slow"));
     let begun = tokio::time::Instant::now();
-    let service = Service::new(MemoryStore::default()).serve(server, Router::new().route("/slow", slow));
+    let service = Service::builder(MemoryStore::default()).serve(server, Router::new().route("/slow", slow));
     service.run_until(started.cancelled()).await.unwrap();
     assert!(begun.elapsed() >= Duration::from_millis(100));
     assert!(request.await.unwrap().1.ends_with("done"));
@@ -100,7 +100,7 @@ async fn request_in_flight_gets_its_response_during_the_shutdown() {
 #[tokio::test]
 async fn webhooks_in_both_modes_run_once_and_send_through_the_outbox() {
     let ((server, address), sent) = (listener(), Collect::default());
-    let service = Service::new(MemoryStore::default())
+    let service = Service::builder(MemoryStore::default())
         .webhook("/wait", receiver("wait"), Plain(forward))
         .accept_webhook("/accept", receiver("accept"), Plain(forward))
         .destination("out", sent.clone())
@@ -125,7 +125,7 @@ async fn webhook_handler_whose_sender_has_disconnected_is_drained() {
             forward(context).await
         }
     };
-    let service = Service::new(MemoryStore::default()).webhook("/hook", receiver("hook"), Plain(slow));
+    let service = Service::builder(MemoryStore::default()).webhook("/hook", receiver("hook"), Plain(slow));
     let running = Running::start(service.destination("out", sent.clone()).serve(server, Router::new()));
     let connection = send(address, "POST /hook", "id: 1\r\n").await;
     started.cancelled().await;
@@ -137,7 +137,7 @@ async fn webhook_handler_whose_sender_has_disconnected_is_drained() {
 #[tokio::test]
 async fn invalid_http_setting_is_named() {
     let (_taken, address) = listener();
-    let service = || Service::new(MemoryStore::default()).destination("out", Collect::default());
+    let service = || Service::builder(MemoryStore::default()).destination("out", Collect::default());
     let hook = |path| service().webhook(path, receiver("a"), Plain(forward));
     for (service, expected) in [
         (service().serve_ops(address), "`serve_ops` can't listen on"),
@@ -160,8 +160,8 @@ async fn neither_a_pause_nor_the_default_breaker_fails_readiness() {
     let jobs = jobs_with(&store, &ids.iter().map(String::as_str).collect::<Vec<_>>()).await;
     let failing = async |_: Context| Err::<(), _>(Failure::retry("the bank is down"));
     switch.pause();
-    let service =
-        Service::new(store).consume(Consumer::jobs(&jobs).pause_switch(switch.clone()), Plain(failing));
+    let service = Service::builder(store)
+        .consume(Consumer::jobs(&jobs).durable_retries(None).pause_switch(switch.clone()), Plain(failing));
     let running = Running::start(service.serve_ops(ops));
     for reason in ["paused", "breaker"] {
         until_async(reason, TIMEOUT, async || get(address, "/ready").await.1.contains(reason)).await;

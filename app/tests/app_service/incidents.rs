@@ -98,7 +98,7 @@ async fn failing_message_delays_only_its_own_key() {
 
 #[tokio::test(start_paused = true)]
 async fn open_breaker_lets_new_keys_pass_a_failing_burst() {
-    let figures = tenant_down(KafkaByKey).run(Service::new).await;
+    let figures = tenant_down(KafkaByKey).run(Service::builder).await;
     println!("{figures}");
     assert!(figures.others_done * 10 >= figures.others * 9, "{figures}");
 }

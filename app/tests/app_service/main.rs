@@ -12,6 +12,7 @@ mod api;
 mod crashes;
 mod custom_sources;
 mod defaults;
+mod discarded;
 mod environment;
 mod failing_endpoints;
 mod forwarded_metrics;

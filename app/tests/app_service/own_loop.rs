@@ -309,9 +309,12 @@ async fn send_is_refused_without_a_destination_and_relayed_with_one() {
 #[tokio::test(start_paused = true)]
 async fn fatal_error_fails_this_call_and_all_later_ones_with_its_cause() {
     let rig = Rig::new(Behaviour::Succeed);
-    let (service, ledger) = rig.service(|payments| {
-        payments.identify(Identify::new([IdSource::json_pointer("/id")]).or(MissingIdPolicy::Fail))
-    });
+    let (payments, ledger) = Consumer::from_loop("ledger");
+    let payments =
+        payments.identify(Identify::new([IdSource::json_pointer("/id")]).or(MissingIdPolicy::Fail));
+    let service = Service::builder(rig.store.clone()).clock(rig.clock.clone());
+    let shared = rig.clone();
+    let service = service.consume(payments, Plain(move |context: Context| shared.clone().handle(context)));
     let _service = service.start().await.unwrap();
     for delivery in [delivery("{}".into()), payment("a")] {
         let error = ledger.process(delivery).await.unwrap_err().to_string();

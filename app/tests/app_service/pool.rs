@@ -17,7 +17,7 @@ async fn middleware_and_skipped_messages_need_no_connection() {
         Err(Failure::ignore().into())
     }
     let database = Database::new(Arc::new(SystemClock), MemoryStore::default());
-    let store = database.connect(Arc::new(Direct)).with_pool(1, false);
+    let store = database.connect(Arc::new(Direct)).with_pool(1);
     let _busy = store.tx_capacity().unwrap().acquire_for_route().await.unwrap();
     let layered = Harness::with_store(store.clone(), handler(write).layer(from_fn(skip)));
     assert_eq!(layered.deliver("a", &1).await, Outcome::Skipped);

@@ -49,7 +49,7 @@ async fn pod_fails_readiness_but_takes_webhooks_after_the_signal() {
     let ((server, address), (ops, probes)) = (listener(), listener());
     let (sent, task_ended) = (Collect::default(), CancellationToken::new());
     let ended = task_ended.clone();
-    let service = on_paused_clock(Service::new)
+    let service = on_paused_clock(Service::builder)
         .webhook("/wait", receiver("wait"), Plain(forward))
         .accept_webhook("/accept", receiver("accept"), Plain(forward))
         .task("drains a layer", async move |stop| {
@@ -106,7 +106,7 @@ async fn delay_applies_only_to_servers_and_stays_within_the_timeout() {
     if !is_in_pod_or_rerun("delay_applies_only_to_servers_and_stays_within_the_timeout") {
         return;
     }
-    let service = || Service::new(MemoryStore::default()).task("idle", async |_| Ok(()));
+    let service = || Service::builder(MemoryStore::default()).task("idle", async |_| Ok(()));
     let server = || service().serve(listener().0, Router::new());
     for (service, seconds) in [
         (server(), 5),

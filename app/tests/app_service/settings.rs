@@ -7,20 +7,19 @@ use einmal::worker::{Limits, WorkerConfig};
 use einmal::{Clock, Context, Failure, MemoryConfig, MemoryStore, Mode, SledStore, SledTx};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{
-    CancellationToken, Consumer, Job, Jobs, Json, Lanes, Policy, Router, Service, Unknown, axum, handler,
-    store,
+    CancellationToken, Consumer, Job, Jobs, Json, Policy, Router, Service, Unknown, axum, handler, store,
 };
 use einmal_test_support::logs::Logs;
 use einmal_testkit::{FaultyStore, ManualClock};
 use tracing::instrument::WithSubscriber;
 
-use crate::common::{Collect, Running, forward, get, jobs_with, listener};
+use crate::common::{Collect, forward, jobs_with, listener};
 use crate::http::receiver;
 
 #[tokio::test]
 async fn wrapped_store_is_closed_unless_its_arc_has_another_owner() {
     async fn run(store: impl einmal::DedupStore + Clone) {
-        Service::new(store).destination("out", Collect::default()).run_until(async {}).await.unwrap();
+        Service::builder(store).destination("out", Collect::default()).run_until(async {}).await.unwrap();
     }
     let directory = tempfile::tempdir().unwrap();
     let sled = store::sled(directory.path()).await.unwrap();
@@ -96,7 +95,7 @@ async fn warnings(add: impl FnOnce(Service<SledStore>, Consumer<Jobs>) -> Servic
     let (directory, log) = (tempfile::tempdir().unwrap(), Logs::default());
     let store = store::sled(directory.path()).await.unwrap();
     let jobs = Consumer::jobs(&jobs_with(&store, &[]).await);
-    let service = add(Service::new(store), jobs).serve(listener().0, axum::Router::new());
+    let service = add(Service::builder(store), jobs).serve(listener().0, axum::Router::new());
     service.run_until(async {}).with_subscriber(log.subscriber(tracing::Level::WARN)).await.unwrap();
     log.text()
 }
@@ -108,15 +107,13 @@ async fn setting_without_effect_is_reported_and_the_service_starts() {
     let shared = Policy::builder().shared_tx(8);
     let log = warnings(|service, jobs| {
         let policy = shared.batch(7, Duration::ZERO).build().unwrap();
-        let jobs = jobs.mode(Mode::Observe).lanes(Lanes::Partition).scope("s").id_at("/id").policy(policy);
+        let jobs = jobs.mode(Mode::Observe).policy(policy);
         let router = Router::by_topic().route("a", handler(one)).route("b", handler(many));
         let hook = receiver("a").worker(WorkerConfig { drain: Duration::ZERO, ..WorkerConfig::default() });
         service.consume(jobs, router.unknown(Unknown::Skip)).accept_webhook("/a", hook, handler(one))
     })
     .await;
-    for setting in
-        ["`mode`", "`lanes`", "`scope`", "`id_at`", "`batch`", "`shared_tx`", "`drain`", "no batches"]
-    {
+    for setting in ["`mode`", "`batch`", "`shared_tx`", "`drain`", "no batches"] {
         assert_eq!(log.matches(setting).count(), 1, "{setting}: {log}");
     }
 
@@ -130,23 +127,6 @@ async fn setting_without_effect_is_reported_and_the_service_starts() {
     })
     .await;
     assert!(!log.contains("no effect"), "{log}");
-}
-
-#[tokio::test]
-async fn webhooks_that_share_a_queue_degrade_the_service_if_their_handlers_differ() {
-    async fn bill() {}
-    async fn ship() {}
-    let (ops, address) = listener();
-    let service = Service::new(MemoryStore::default())
-        .accept_webhook("/old", receiver("moved"), handler(bill))
-        .accept_webhook("/new", receiver("moved"), handler(bill))
-        .accept_webhook("/bill", receiver("shop"), handler(bill))
-        .accept_webhook("/ship", receiver("shop"), handler(ship));
-    let running = Running::start(service.serve(listener().0, axum::Router::new()).serve_ops(ops));
-    let (status, text) = get(address, "/ready").await;
-    assert!(status == 200 && text.contains("the webhook /bill and the webhook /ship share"), "{text}");
-    assert!(!text.contains("/old and"), "{text}");
-    running.stop().await.unwrap();
 }
 
 #[tokio::test]

@@ -79,8 +79,9 @@ async fn assert_rate<H: IntoHandler<MemoryStore>>(expected: f64, router: impl Fn
     for lanes in [Lanes::Key, Lanes::None] {
         for concurrency in [2, 64] {
             let calls = Calls::default();
-            let (running, _broker) =
-                start(router(&calls), |consumer| consumer.lanes(lanes).concurrency(concurrency));
+            let (running, _broker) = start(router(&calls), |consumer| {
+                consumer.configure(move |builder| builder.lanes(lanes)).concurrency(concurrency)
+            });
             let times = calls.wait_for(MAILS).await;
             running.stop().await.unwrap();
             let rate = f64::from(MAILS - 1) / (*times.last().unwrap() - times[0]).as_secs_f64();
@@ -140,8 +141,9 @@ async fn skipped_probe_makes_exactly_one_further_probe_due() {
     for lanes in [Lanes::Key, Lanes::None] {
         let calls = Calls::default();
         let router = Router::by_json_field("/type").route("mail", handler(fail).with_state(calls.clone()));
-        let (running, broker) =
-            start(router.unknown(Unknown::Skip), |consumer| consumer.lanes(lanes).circuit_breaker(breaker));
+        let (running, broker) = start(router.unknown(Unknown::Skip), |consumer| {
+            consumer.configure(move |builder| builder.lanes(lanes)).circuit_breaker(breaker)
+        });
         let times = calls.wait_for(MAILS).await;
         // Far more messages were skipped than there were probe intervals.
         assert!(broker.settled().len() >= 40, "{lanes:?}: {} were skipped", broker.settled().len());

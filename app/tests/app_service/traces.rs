@@ -24,14 +24,14 @@ async fn trace_leads_from_the_producer_through_the_handler_to_the_relay() {
     jobs.enqueue(Job::new("a", "1").header("traceparent", format!("00-{TRACE}-{PRODUCER_SPAN}-01")))
         .await
         .unwrap();
-    let service = Service::new(store).consume(jobs, Plain(forward)).destination("out", sent.clone());
+    let service = Service::builder(store).consume(jobs, Plain(forward)).destination("out", sent.clone());
     let running = Running::start(service.continue_traces());
     until("the message", || sent.messages().len() == 1).await;
     running.stop().await.unwrap();
 
     let spans = exporter.get_finished_spans().unwrap();
     let [attempt, deliver] =
-        ["einmal.attempt", "einmal.deliver"].map(|name| spans.iter().find(|span| span.name == name).unwrap());
+        ["process jobs:work", "send out"].map(|name| spans.iter().find(|span| span.name == name).unwrap());
     assert_eq!(attempt.parent_span_id.to_string(), PRODUCER_SPAN);
     assert_eq!(deliver.parent_span_id, attempt.span_context.span_id());
     assert_eq!(deliver.span_context.trace_id().to_string(), TRACE);
@@ -59,11 +59,6 @@ impl Destination for Refusing {
 
 #[tokio::test]
 async fn spans_follow_the_messaging_conventions() {
-    check_conventions(|store| Service::new(store).conventional_span_names()).await;
-    check_conventions(Service::builder).await;
-}
-
-async fn check_conventions(new: fn(MemoryStore) -> Service<MemoryStore>) {
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
@@ -73,7 +68,8 @@ async fn check_conventions(new: fn(MemoryStore) -> Service<MemoryStore>) {
         _ => forward(context).await,
     };
     let store = MemoryStore::default();
-    let service = new(store.clone()).consume(jobs_with(&store, &["good", "bad"]).await, Plain(handler));
+    let service =
+        Service::builder(store.clone()).consume(jobs_with(&store, &["good", "bad"]).await, Plain(handler));
     let running = Running::start(service.destination("out", Refusing).continue_traces());
     let spans = || {
         let mut spans = exporter.get_finished_spans().unwrap();

@@ -25,7 +25,7 @@ async fn renamed_type_field_degrades_the_service_until_messages_have_a_type_agai
     let ((ops, address), store) = (listener(), MemoryStore::default());
     let jobs = jobs_with(&store, &[]).await;
     let router = Router::by_json_field("/type").route("placed", handler(|| async {})).unknown(Unknown::Skip);
-    let running = Running::start(Service::new(store).consume(jobs.clone(), router).serve_ops(ops));
+    let running = Running::start(Service::builder(store).consume(jobs.clone(), router).serve_ops(ops));
     for (field, is_reported) in [("event_type", true), ("type", false)] {
         let job = |number| Job::new(format!("{field}-{number}"), json!({ field: "shipped" }).to_string());
         jobs.enqueue_all((0..20).map(job)).await.unwrap();
@@ -60,7 +60,7 @@ async fn webhooks_without_ids_degrade_the_service_in_both_modes() {
     let ((server, address), (ops, ops_address)) = (listener(), listener());
     let receiver =
         |name| WebhookReceiver::builder(Provider::custom("test", |_| Ok(Verified::Event(None))), name);
-    let service = Service::new(MemoryStore::default())
+    let service = Service::builder(MemoryStore::default())
         .webhook("/wait", receiver("wait"), handler(|| async {}))
         .accept_webhook("/accept", receiver("accept"), handler(|| async {}));
     let running = Running::start(service.serve(server, axum::Router::new()).serve_ops(ops));

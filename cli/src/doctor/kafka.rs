@@ -1,7 +1,5 @@
 //! `einmal doctor kafka`: checks a cluster without joining the group.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use einmal::check::Finding;
 use einmal_kafka::DeadLetterTopic;
@@ -10,9 +8,6 @@ use super::WorkerArgs;
 use super::scope::{SourceName, Subscription};
 use crate::collect::KafkaConnectionArgs;
 use crate::collect::kafka_connection::BOOTSTRAP_SERVERS;
-
-/// The default retention of a service's Kafka consumer.
-const RETENTION: Duration = Duration::from_secs(8 * 86_400);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -48,7 +43,7 @@ pub(super) async fn check(args: &Args, worker: &WorkerArgs) -> Result<(String, V
     let config = args.connection.config(connection, "einmal-doctor", &args.topics)?;
     let by_suffix = args.dead_letter_suffix.clone().map(DeadLetterTopic::Suffix);
     let dead_letters = args.dead_letter_topic.clone().map(DeadLetterTopic::Fixed).or(by_suffix);
-    Ok((name, einmal_kafka::check(&config, worker.retention_or(RETENTION)?, dead_letters).await))
+    Ok((name, einmal_kafka::check(&config, worker.policy()?.rules().retention, dead_letters).await))
 }
 
 pub(super) fn subscription(args: &Args) -> Subscription {

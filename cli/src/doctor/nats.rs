@@ -11,9 +11,6 @@ use super::{Checked, WorkerArgs};
 use crate::nats::ConnectionArgs;
 use crate::store::may_contain_password;
 
-/// The default retention of a service's NATS consumer.
-const RETENTION: Duration = Duration::from_hours(8 * 24);
-
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// nats://… or tls://…. Without it, NATS_URL and the other NATS_* variables are read, as by a Service.
@@ -58,7 +55,7 @@ pub(super) async fn check(args: &Args, worker: &WorkerArgs) -> Result<Checked> {
     let config = args.filter.iter().fold(config, Builder::filter);
     let config = args.ack_wait.into_iter().fold(config, Builder::ack_wait).build()?;
     let dead_letters = args.dead_letter_subject.clone().map(DeadLetterSubject::Fixed);
-    let policy = worker.policy()?.or_retention(RETENTION);
+    let policy = worker.policy()?;
     let findings = Box::pin(einmal_nats::check(&config, &policy, dead_letters.as_ref())).await;
     Ok((format!("NATS at {}", config.broker()), findings))
 }

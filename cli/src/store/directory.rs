@@ -71,10 +71,7 @@ pub(super) async fn open(path: &Path, engine: EngineArg, mode: OpenMode) -> Resu
 async fn open_directly<E: Engine>(path: &Path, name: &str) -> Result<Store> {
     // The worker's limits are not stored, so they are unknown here. Use very high limits, so that a store that
     // exceeds the defaults still accepts an audit entry.
-    let config = EmbeddedConfig::<E>::builder(path)
-        .max_keys(usize::MAX)
-        .max_keys_per_scope(usize::MAX)
-        .max_bytes(16 << 40);
+    let config = EmbeddedConfig::<E>::builder(path).max_bytes(16 << 40);
     // Don't listen on the socket, because other commands would mistake this process for a worker.
     let store = EmbeddedStore::open(config.socket(false).build()?).await?;
     let opened = Store::new(store.clone(), name);

@@ -47,7 +47,7 @@ async fn renamed_consumer_is_told_its_old_scope_whether_or_not_the_worker_runs()
     let stop = einmal_app::CancellationToken::new();
     // The service would otherwise install its own subscriber, and other tests could not capture their warnings.
     Logs::warnings();
-    let service = Service::new(store).consume(consumer, handler(|| async {}));
+    let service = Service::builder(store).consume(consumer, handler(|| async {}));
     let running = tokio::spawn(service.run_until(stop.clone().cancelled_owned()));
     let is_recorded =
         async || operator.check_scope("other", |_| true).await.unwrap().severity == Severity::Warning;

@@ -11,10 +11,12 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::join_all;
+
 use self::single_write::{ClaimKind, traceable};
 use super::disposition::{Later, Settled};
 use super::execution::batch::BatchRole;
-use super::outcome::retries::plan;
+use super::outcome::retries::{first_attempt, plan};
 use super::{Flow, IsolationPermit, Lease, Message, Order, modes};
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Stage, Token};
 use crate::error::StoreError;
@@ -103,9 +105,14 @@ pub(crate) async fn many(
     order: Order,
     starting: Option<Starting>,
 ) -> Vec<Claimed> {
+    let mut first_attempts = Vec::new();
     for entry in subjects.iter().filter_map(|subject| subject.queued()) {
         entry.start();
+        if first_attempt::applies(flow, entry) {
+            first_attempts.push(first_attempt::load(flow, entry));
+        }
     }
+    join_all(first_attempts).await;
     // A redriven message runs only under `Enforce`. It waits if the mode was switched after it was taken from the
     // queue.
     let must_wait = |subject: &Subject<'_>| !mode.is_enforced() && subject.queued().is_some();
@@ -323,7 +330,9 @@ fn new_lease(
         message.mark_interrupted();
     }
     claim.interrupted |= subject.message().is_some_and(Message::was_interrupted);
-    plan::set_failure_rules(flow, subject.queued().map(Arc::as_ref), &mut claim);
+    if let Some(message) = subject.message() {
+        plan::set_failure_rules(flow, message, &mut claim);
+    }
     let provisional = if let ClaimKind::Provisional(provisional) = kind { Some(provisional) } else { None };
     let position = subject.position();
     let queued = subject.queued().cloned();

@@ -19,6 +19,8 @@ use crate::store::queued_entry::QueuedEntry;
 pub(crate) struct Message {
     pub(crate) delivery: Delivery,
     tracks_origin: bool,
+    /// Whether no worker runs it, so that its sender or the user's code decides when it is tried again.
+    pub(crate) is_retried_by_caller: bool,
     /// Set only once. `None` until the ID lookup has responded.
     identified: Option<Identified>,
     /// `None` for a delivery from a broker or a caller.
@@ -42,6 +44,7 @@ impl Message {
         Self {
             delivery,
             tracks_origin: true,
+            is_retried_by_caller: false,
             identified: None,
             queued: None,
             retry_history: Mutex::new(None),

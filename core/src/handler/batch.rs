@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::run::Running;
-use super::{AttemptTimer, Batch, Context, Effect, Effects, Failure, InTx, LookupStore, Reply, Run};
+use super::{AttemptTimer, Batch, Context, Effects, Failure, InTx, LookupStore, Reply, Run};
 use crate::claim::Claim;
 use crate::error::InvalidSetting;
 use crate::policy::Policy;
@@ -103,8 +103,8 @@ impl<H> Batched<H> {
 
 #[async_trait]
 impl<H: BatchHandler> Run for Batched<H> {
-    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
-        Ok(single_result(self.0.handle(vec![context]).await?)?.into())
+    fn run_within<'a>(&'a self, context: Context, _: &'a Claim, _: &'a AttemptTimer<'a>) -> Running<'a> {
+        Box::pin(async move { Ok(single_result(self.0.handle(vec![context]).await?)?.into()) })
     }
 
     fn batch(&self, policy: &Policy) -> Option<(usize, Duration)> {
@@ -131,10 +131,6 @@ impl<S, H> BatchedInTx<S, H> {
 
 #[async_trait]
 impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.run_within(context, claim, &AttemptTimer::none()).await
-    }
-
     fn run_within<'a>(
         &'a self,
         context: Context,

@@ -13,7 +13,6 @@ use super::adapt::UNREADABLE;
 use super::{Failure, Journal, Provisional, Steps};
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Fence};
-use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::format::hint::with_hint;
@@ -55,7 +54,6 @@ struct Inner {
     mode: Mode,
     is_rebuilding: bool,
     is_expired: AtomicBool,
-    defaults: &'static Defaults,
     /// Created when the first message is sent. It holds `None` if the run ended without sending.
     sender: OnceLock<Option<Sender>>,
 }
@@ -74,7 +72,6 @@ impl Context {
         outbox: Option<Arc<OutboxMonitor>>,
         mode: Mode,
         is_rebuilding: bool,
-        defaults: &'static Defaults,
     ) -> Self {
         Self(Arc::new(Inner {
             delivery,
@@ -86,16 +83,8 @@ impl Context {
             mode,
             is_rebuilding,
             is_expired: AtomicBool::new(false),
-            defaults,
             sender: Default::default(),
         }))
-    }
-
-    /// For `einmal-app`: returns the consumer's column of the table of defaults.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn defaults(&self) -> &'static Defaults {
-        self.0.defaults
     }
 
     /// Prevents further sends, and returns the run's sender if it has sent anything.

@@ -33,7 +33,8 @@ pub enum Recovered<T = Reply> {
     Done(T),
     /// The effect has not happened and never will, so the handler runs.
     NotDone,
-    /// It can't be determined. The [policy](crate::PolicyBuilder::on_unknown) decides what happens.
+    /// It can't be determined. The message is parked, unless the [policy](crate::PolicyBuilder::on_unknown) says
+    /// `RunAgain`.
     Unknown,
 }
 

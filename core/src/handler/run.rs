@@ -25,16 +25,14 @@ pub type Running<'a> = BoxFuture<'a, Result<Effect, Failure>>;
 /// [`TxHandler`] instead.
 #[async_trait]
 pub trait Run: Send + Sync + 'static {
-    /// Runs the handler once.
+    /// Runs the handler once. A handler that begins a transaction starts its time limit through `timer`.
     #[doc(hidden)]
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure>;
-
-    /// Like `run`, for a handler whose time limit starts with its transaction. This is a separate method because
-    /// `run` must keep the signature that it had in version 0.1.0.
-    #[doc(hidden)]
-    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, _: &'a AttemptTimer<'a>) -> Running<'a> {
-        self.run(context, claim)
-    }
+    fn run_within<'a>(
+        &'a self,
+        context: Context,
+        claim: &'a Claim,
+        timer: &'a AttemptTimer<'a>,
+    ) -> Running<'a>;
 
     /// Returns the maximum batch size and the linger time, or `None` if the handler takes one message at a time.
     #[doc(hidden)]
@@ -137,10 +135,9 @@ impl Effects {
     }
 }
 
-#[async_trait]
 impl<H: Handler> Run for H {
-    async fn run(&self, context: Context, _: &Claim) -> Result<Effect, Failure> {
-        Ok(self.handle(context).await?.into())
+    fn run_within<'a>(&'a self, context: Context, _: &'a Claim, _: &'a AttemptTimer<'a>) -> Running<'a> {
+        Box::pin(async move { Ok(self.handle(context).await?.into()) })
     }
 }
 
@@ -237,10 +234,6 @@ fn wrapped_outage(error: &(dyn Error + 'static)) -> Option<StoreError> {
 
 #[async_trait]
 impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.run_within(context, claim, &AttemptTimer::none()).await
-    }
-
     fn run_within<'a>(
         &'a self,
         context: Context,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use self::tx_start::TxStart;
 pub(crate) use self::tx_start::{Hold, TxGate};
 use crate::activity::{Activity, Wait};
-use crate::clock::{Clock, SystemClock};
+use crate::clock::Clock;
 
 /// The timer of one run. It pauses while the handler waits for its transaction, because waiting for a connection
 /// is not the message's fault.
@@ -46,12 +46,6 @@ impl<'a> AttemptTimer<'a> {
     pub(crate) const fn reporting_to(mut self, activity: &'a Activity) -> Self {
         self.activity = Some(activity);
         self
-    }
-
-    /// Returns a timer that never expires.
-    #[must_use]
-    pub const fn none() -> Self {
-        Self::new(&SystemClock, Duration::MAX, Duration::ZERO)
     }
 
     /// Awaits `run`, and returns `None` if the time limit is exceeded first.

@@ -46,7 +46,6 @@ kinds! {
         IdLookup = "look-ups of message ids",
         UnusableMessages = "unusable_messages",
         ExpiredMessages = "expired messages",
-        SharedScope = "shared scope",
         MixedOrigins = "mixed_origins",
         JobOrder = "job order",
         NoOrderingKeys = "no ordering keys",

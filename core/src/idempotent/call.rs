@@ -113,12 +113,8 @@ impl CallError {
 }
 
 impl<S: DedupStore> Idempotent<S> {
-    /// Creates a wrapper for [`call`](Idempotent::call), which remembers IDs for 24 hours. `scope` names the
+    /// Creates a wrapper for [`call`](Idempotent::call), which remembers IDs for eight days. `scope` names the
     /// operation, and separates its IDs from those of other operations in the same store.
-    ///
-    /// **An embedded store also counts the time during which it is closed.** A device therefore forgets its IDs if it
-    /// is off for a weekend, or boots once with a date in the future. On a device, use the listing in the manual's
-    /// `docs/guides/edge.md#without-a-service`, which sets `count_downtime(false)` and a longer retention.
     ///
     /// For another [retention](crate::PolicyBuilder::retention), or any other setting, use
     /// [`without_handler`](Idempotent::without_handler).

@@ -84,8 +84,8 @@ pub(crate) fn checked_flow(
     settings: Settings,
 ) -> Result<Arc<Flow>, InvalidSetting> {
     let chosen_mode = settings.inbox_mode;
-    let inbox_mode = chosen_mode.unwrap_or(settings.defaults.inbox_mode);
-    let mut flow = settings.flow(store)?;
+    let inbox_mode = chosen_mode.unwrap_or_default();
+    let mut flow = settings.flow(store, handler.uses_transactions())?;
     handler.check(&flow.policy)?;
     warn_of_unused_batching(&flow, handler);
     flow.tx.single_write = SingleWrite::new(&flow, inbox_mode, handler)?;
@@ -145,6 +145,7 @@ async fn process_event(
     let mode = flow.mode.get();
     let stop = Stop(cancel, None);
     let mut message = Message::new(event);
+    message.is_retried_by_caller = true;
     if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
         return Disposition::Unsettled(unsettled);
     }
@@ -195,9 +196,8 @@ const fn precedence(settled: &Settled) -> u8 {
 fn warn_of_unused_batching(flow: &Flow, handler: &dyn Run) {
     let scope = &flow.identifier.scope;
     let policy = &flow.policy;
-    let default = Policy::default();
-    let takes_batches = handler.batch(&default).is_some();
-    if policy.batch() != default.batch() && !takes_batches {
+    let takes_batches = handler.batch(&Policy::default()).is_some();
+    if policy.set.batch.is_some() && !takes_batches {
         tracing::warn!(
             target: "einmal::idempotent",
             %scope,

@@ -116,32 +116,14 @@ impl<S: DedupStore, H> Idempotent<S, H> {
         self.run_once(key, fingerprint, |_, _| work(), to_json, from_json).await
     }
 
-    /// For adapters: like [`run`](Idempotent::run), for work that needs its claim and returns an [`Effect`]. An
-    /// outcome without a result is replayed as empty bytes.
+    /// For adapters: like [`run`](Idempotent::run), for work that needs its claim and its [`Steps`], and returns an
+    /// [`Effect`]. An outcome without a result is replayed as empty bytes.
     ///
     /// In [`Observe` and `Off`](crate::Mode), work without a claim gets a placeholder with attempt 1 and fencing
     /// token 0.
     ///
     /// # Errors
     /// See [`Idempotent::run`], which also describes cancel safety.
-    #[doc(hidden)]
-    pub async fn run_claimed<E, F, Fut>(
-        &self,
-        key: &DedupKey,
-        fingerprint: Option<Fingerprint>,
-        work: F,
-    ) -> Result<Answer<Bytes>, RunError<E>>
-    where
-        F: FnOnce(Claim) -> Fut,
-        Fut: Future<Output = Result<Effect, E>>,
-    {
-        self.run_claimed_with_steps(key, fingerprint, |claim, _| work(claim)).await
-    }
-
-    /// For adapters: like [`run_claimed`](Idempotent::run_claimed), for work that has [`Steps`].
-    ///
-    /// # Errors
-    /// See [`Idempotent::run`].
     #[doc(hidden)]
     pub async fn run_claimed_with_steps<E, F, Fut>(
         &self,

@@ -75,7 +75,7 @@ impl JobsBuilder {
     /// Sets the limit ("bound") on what may wait in the queue. The default is a million jobs and 1 GiB. A warning is
     /// logged at half of the limit. At the limit, new jobs are refused, although calls in flight can exceed it.
     ///
-    /// All queues of a store together, including their dead letters, are limited to ten million entries and 10 GiB,
+    /// All queues of a store together are limited to ten million entries and 10 GiB,
     /// or to twice this limit if that is more.
     #[doc(alias("limit", "capacity"))]
     pub const fn bound(mut self, bound: Bound) -> Self {
@@ -91,7 +91,7 @@ impl JobsBuilder {
     }
 
     /// Sets how long the ID of a job stays in use after [`Jobs::cancel`] has removed the job, from 1 s to ten years. The
-    /// default is the retention of the first worker that is built from these `Jobs`, or 24 hours if there is none.
+    /// default is the retention of the first worker that is built from these `Jobs`, or eight days if there is none.
     pub const fn cancelled_retention(mut self, retention: Duration) -> Self {
         self.cancelled_retention = Some(retention);
         self

@@ -14,13 +14,14 @@ use crate::mode::Mode;
 use crate::settings::Settings;
 use crate::store::queue::QueueName;
 use crate::worker::builder::build_worker;
+use crate::worker::builder::choices::OrderChoice;
 use crate::worker::stored::queue_source;
 use crate::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
 
-/// Builds a [`JobWorker`]. Jobs carry their own IDs and ordering keys, so the settings for lanes, scope, IDs and
-/// fingerprints have no effect. Jobs always run under [`Enforce`](Mode::Enforce).
+/// Builds a [`JobWorker`]. Jobs carry their own IDs and ordering keys, so `lanes`, `scope`, `identify` and `overtake`
+/// are refused. Jobs always run under [`Enforce`](Mode::Enforce).
 pub type JobWorkerBuilder = WorkerBuilder<Jobs>;
 
 /// Where a job worker sends its dead letters ("letters" for short).
@@ -118,6 +119,19 @@ impl Adapter for Jobs {
         mut chosen: Chosen<JobLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<JobWorker, InvalidSetting> {
+        if chosen.choices.scope.is_some() {
+            return Err(InvalidSetting::new(
+                "scope",
+                "has no effect on a job queue: remove it, or enqueue through `Jobs::in_scope`",
+            ));
+        }
+        if chosen.choices.has_identify {
+            return Err(InvalidSetting::new(
+                "identify",
+                "and ID settings such as `id_at` have no effect on a job queue, because each job has its own ID: remove \
+                 them. `shared_across_origins` belongs on `Jobs::builder`",
+            ));
+        }
         chosen.settings = chosen.settings.clock(Arc::clone(&self.shared.store.clock));
         let worker =
             build(&self.shared.queue, chosen, |settings| settings.dead_letters(self.clone()), worker)?;
@@ -142,10 +156,12 @@ pub(super) fn build(
     if !chosen.settings.mode.get().is_enforced() {
         tracing::warn!(queue, "`mode` has no effect, because jobs are always deduplicated");
     }
-    let lanes = chosen.worker.lanes;
-    let is_chosen = lanes != Lanes::default() || chosen.explicit.lanes.is_some();
-    if is_chosen && lanes != Lanes::None && !chosen.explicit.orders_by_key {
-        tracing::warn!(queue, "`lanes` has no effect, because jobs are ordered only by `Job::ordering_key`");
+    if let Some(order) = chosen.choices.order.filter(|order| *order != OrderChoice::ByKey) {
+        let problem = format!(
+            "can't be chosen with {order}, because the messages in the queue {queue:?} always run in the order of their \
+             own ordering keys: remove that call"
+        );
+        return Err(InvalidSetting::new("order", problem));
     }
     let settings = chosen.settings.mode(Mode::Enforce).for_jobs(name);
     let has_destination = matches!(chosen.letters, Some(JobLetters::To(_)));
@@ -159,18 +175,18 @@ pub(super) fn build(
         let problem = "needs the dead letters in the queue's store: remove `dead_letters`";
         return Err(InvalidSetting::new("dead_letter_holds_key", problem));
     }
-    if worker.flow().retries.is_some_and(|retries| retries.overtake) {
-        tracing::warn!(
-            queue,
-            "`overtake` has no effect on jobs: enqueue them without an ordering key instead"
+    if worker.flow().retries.durable.is_some_and(|retries| retries.overtake) {
+        let problem = format!(
+            "has no effect on the messages in the queue {queue:?}: remove it, and enqueue jobs without an ordering key \
+             if they need no order"
         );
+        return Err(InvalidSetting::new("overtake", problem));
     }
     Ok(worker)
 }
 
 impl JobWorker {
     pub(super) fn new(worker: Worker, jobs: Jobs) -> Self {
-        jobs.shared.monitor.apply(worker.flow().defaults);
         *jobs.shared.flow.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(worker.flow());
         jobs.shared.cancelled_retention.get_or_init(|| worker.flow().policy.rules().retention);
         Self { worker, jobs, prepare: std::convert::identity, ended: CancellationToken::new() }

@@ -40,4 +40,5 @@ macro_rules! __private_log_early {
         $crate::__private::retain_early_line(::tracing::Level::$level, &line);
     }};
 }
+#[cfg(any(feature = "sled", feature = "fjall"))]
 pub(crate) use __private_log_early as log_early;

@@ -116,7 +116,7 @@ impl MissingIdPolicy {
 /// Replaces the advice in the error for a message without an ID, for a receiver that has other settings than a consumer.
 #[must_use]
 pub const fn with_id_choices(mut identify: Identify, choices: &'static str) -> Identify {
-    identify.choices = Some(choices);
+    identify.id_choices = Some(choices);
     identify
 }
 
@@ -150,7 +150,7 @@ pub struct Identify {
     normalized: bool,
     strict_json: bool,
     /// See [`with_id_choices`].
-    choices: Option<&'static str>,
+    id_choices: Option<&'static str>,
 }
 
 /// Uses the locations where common producers put an ID by default:
@@ -207,7 +207,7 @@ impl Identify {
             shared_across_origins: false,
             normalized: false,
             strict_json: false,
-            choices: None,
+            id_choices: None,
         }
     }
 
@@ -342,7 +342,7 @@ impl Identify {
     pub fn identify(&self, delivery: &Delivery) -> Result<MessageId, NoId> {
         match self.find(delivery, self.missing).now_or_never() {
             Some(Ok(found)) => found.map(|found| found.id).map_err(|no_id| {
-                let choices = self.choices.filter(|_| identity::never_had_id(&no_id, delivery));
+                let choices = self.id_choices.filter(|_| identity::never_had_id(&no_id, delivery));
                 no_id.with_hint(choices)
             }),
             Some(Err(not_now)) => Err(NoId::NotNow(not_now)),

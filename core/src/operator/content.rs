@@ -1,5 +1,5 @@
 //! Filters dead letters by record key and payload. These conditions are not in [`Filter`](super::Filter), because
-//! released programs may list all of its fields.
+//! that is written to the audit log.
 
 use std::fmt;
 use std::sync::Arc;

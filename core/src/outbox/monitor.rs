@@ -10,7 +10,6 @@ use tokio::sync::Notify;
 
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
-use crate::defaults::Defaults;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
 use crate::message::id::Scope;
 use crate::store::queue::{Counts, Entry, QueueName};
@@ -36,7 +35,6 @@ pub(crate) struct OutboxMonitor {
     store: Arc<dyn DedupStore>,
     destinations: Vec<DeclaredDestination>,
     total: Level,
-    counts_dead_letters: AtomicBool,
     /// Set if this guards a job queue, which changes the wording of errors and warnings.
     is_job_queue: bool,
     /// The undeclared queues that no worker or relay holds, each with the time when that was first seen. The time is
@@ -142,7 +140,6 @@ impl OutboxMonitor {
         let destinations = outbox.destinations.iter().map(declared).collect::<Result<_, InvalidSetting>>()?;
         Ok(Self {
             total: Level::new(outbox.total)?,
-            counts_dead_letters: AtomicBool::new(true),
             outbox,
             store,
             destinations,
@@ -158,12 +155,6 @@ impl OutboxMonitor {
     pub(crate) const fn for_jobs(mut self) -> Self {
         self.is_job_queue = true;
         self
-    }
-
-    /// Applies a worker's defaults. A job queue's monitor exists before its worker.
-    pub(crate) fn apply(&self, defaults: &Defaults) {
-        let counts = defaults.dead_letters_fill_queues || self.outbox.is_total_explicit;
-        self.counts_dead_letters.store(counts, Ordering::Relaxed);
     }
 
     /// Records whether the job worker has been told to stop, after which no outbox reports its queue as unattended.
@@ -299,7 +290,7 @@ impl OutboxMonitor {
             .filter(|queue_counts| !is_internal(&queue_counts.queue))
             .cloned()
             .collect::<Vec<_>>();
-        let counts_dead_letters = self.counts_dead_letters.load(Ordering::Relaxed);
+        let counts_dead_letters = self.outbox.is_total_explicit;
         // The messages that wait for a retry have their own limit.
         let waiting = counts
             .iter()
@@ -394,7 +385,7 @@ impl OutboxMonitor {
         });
         let message = full_destination.or_else(|| {
             let (max, unit) = self.total.reached_limit()?;
-            let counts_dead_letters = self.counts_dead_letters.load(Ordering::Relaxed);
+            let counts_dead_letters = self.outbox.is_total_explicit;
             let discard = if counts_dead_letters { "resend or discard dead letters, " } else { "" };
             Some(format!(
                 "the {component} is full: the store's queues hold {max} {unit}; run their {reader}s, {discard}or raise {total}"
@@ -412,17 +403,15 @@ mod tests {
     use crate::{Idempotent, MemoryStore, Settings, SystemClock};
 
     #[tokio::test]
-    async fn dead_letters_fill_only_an_explicit_or_released_total() {
+    async fn dead_letters_fill_only_an_explicit_total() {
         let outbox = || Outbox::new(["mail"]);
         let empty = || Counts::empty(QueueName::new("other").unwrap());
-        for (outbox, defaults, is_full) in [
-            (outbox(), &Defaults::RECOMMENDED, false),
-            (outbox().total_at_least(Bound::default()), &Defaults::RECOMMENDED, false),
-            (outbox().total(Bound::default()), &Defaults::RECOMMENDED, true),
-            (outbox(), &Defaults::SERVICE, true),
+        for (outbox, is_full) in [
+            (outbox(), false),
+            (outbox().total_at_least(Bound::default()), false),
+            (outbox().total(Bound::default()), true),
         ] {
-            let settings =
-                Settings::new(Scope::new("orders").unwrap()).with_defaults(defaults).outbox(outbox);
+            let settings = Settings::new(Scope::new("orders").unwrap()).outbox(outbox);
             let idempotent = Idempotent::without_handler(MemoryStore::default(), settings).unwrap();
             let monitor = idempotent.flow.outbox.as_ref().unwrap();
             let dead = [("attempts".to_owned(), 10_000_000)].into();

@@ -68,7 +68,7 @@ pub enum ProduceError {
 }
 
 impl Producer {
-    /// Creates a producer that may send to `destinations`. It remembers each ID for 24 hours.
+    /// Creates a producer that may send to `destinations`. It remembers each ID for eight days.
     ///
     /// # Errors
     /// Fails if the store has no queue, or if `destinations` is empty or has an invalid name.

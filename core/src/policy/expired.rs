@@ -1,6 +1,6 @@
 //! [`OnExpired`], the setting for messages that have outlived their publisher's time to live.
 
-use super::{Field, Policy, PolicyBuilder};
+use super::{Policy, PolicyBuilder};
 
 /// What to do with a message whose [expiry time](crate::Delivery::expires_at) has passed when its handler is about to
 /// start. A running handler is never cancelled, and a duplicate of a completed message still gets its outcome.
@@ -31,7 +31,7 @@ impl Policy {
     /// Returns what happens to an expired message.
     #[must_use]
     pub const fn on_expired(&self) -> OnExpired {
-        self.on_expired
+        self.values.on_expired
     }
 }
 
@@ -39,7 +39,7 @@ impl PolicyBuilder {
     /// Sets what happens to a message that has [expired](crate::Delivery::expires_at), for example while it waited for
     /// a retry. By default, the handler runs, and that is reported.
     pub const fn on_expired(mut self, on_expired: OnExpired) -> Self {
-        self.0.on_expired = on_expired;
-        self.mark(Field::OnExpired)
+        self.0.on_expired = Some(on_expired);
+        self
     }
 }

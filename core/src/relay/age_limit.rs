@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Destination, ErrorClass};
-use crate::defaults::Defaults;
+use super::{DeliveryPolicy, ErrorClass};
 use crate::store::queue::History;
 
 /// The default age applies only once the relay has tried for this long. A network often comes up after the program.
@@ -22,15 +21,17 @@ pub(super) struct AgeLimit {
 }
 
 impl AgeLimit {
-    pub(super) fn new(
-        destination: &dyn Destination,
-        max_age: Duration,
-        has_addresses: bool,
-        defaults: &Defaults,
-    ) -> Self {
-        // An address, such as a customer's endpoint, may never return. Its messages would fill the outbox for all.
-        let outlasts_outages = defaults.outlasts_outages && !has_addresses;
-        Self { max_age, is_deadline: destination.sets_max_age(), outlasts_outages }
+    pub(super) fn new(policy: &DeliveryPolicy, has_addresses: bool) -> Self {
+        Self {
+            max_age: policy.max_age.unwrap_or(policy.__private_default_max_age),
+            is_deadline: policy.max_age.is_some(),
+            // An address, such as a customer's endpoint, may never return. Its messages would fill the outbox for all.
+            outlasts_outages: !has_addresses,
+        }
+    }
+
+    pub(super) fn is_reached(&self, age: Duration) -> bool {
+        age >= self.max_age
     }
 
     /// Returns whether a message is dead-lettered without a delivery, if its receiver has been `unavailable_for` so

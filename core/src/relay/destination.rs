@@ -7,7 +7,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::defaults::WEBHOOK_MAX_AGE;
 use crate::error::{InvalidSetting, within};
 use crate::outbox::Content;
 use crate::policy::Backoff;
@@ -28,15 +27,6 @@ pub trait Destination: Send + Sync + 'static {
     /// Returns the delivery policy. It is called when the relay is built.
     fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy::default()
-    }
-
-    /// Returns whether the policy's [`max_age`](DeliveryPolicy::max_age) was chosen as a deadline. By default, that is
-    /// so if it differs from the default for brokers or for webhooks. A destination that wraps another should forward it.
-    fn sets_max_age(&self) -> bool {
-        let policy = self.policy();
-        let is_like_webhook = policy.max_attempts == u32::MAX && policy.stalled_after.is_none();
-        policy.max_age != DeliveryPolicy::default().max_age
-            && !(is_like_webhook && policy.max_age == WEBHOOK_MAX_AGE)
     }
 
     /// Returns the maximum number of concurrent deliveries to one [address](Outgoing::address), if the addresses are
@@ -87,10 +77,6 @@ impl<D: Destination + ?Sized> Destination for Arc<D> {
         (**self).policy()
     }
 
-    fn sets_max_age(&self) -> bool {
-        (**self).sets_max_age()
-    }
-
     fn max_per_address(&self) -> Option<usize> {
         (**self).max_per_address()
     }
@@ -130,12 +116,15 @@ pub struct DeliveryPolicy {
     pub at_once: usize,
     /// The number of failed attempts at which a message is dead-lettered. At least 1, default 5.
     pub max_attempts: u32,
-    /// The age at which a message is dead-lettered, regardless of its attempts. At least 1 s, default 7 days.
+    /// The deadline: the age at which a message is dead-lettered, regardless of its attempts. It is at least 1 s.
     ///
-    /// The default ends only retries that keep failing, so an older message is still tried. Under `Service::builder`,
-    /// it doesn't apply while the destination is unavailable, unless the destination has independent addresses.
-    /// A value that equals the default counts as the default, so add a second to make it a deadline.
-    pub max_age: Duration,
+    /// With the default, `None`, retries that keep failing end after 7 days, or after 3 days for a webhook. An older
+    /// message is still tried, and it waits for an unavailable destination without a limit, unless the destination has
+    /// independent addresses.
+    pub max_age: Option<Duration>,
+    /// The age at which retries end if there is no deadline.
+    #[doc(hidden)]
+    pub __private_default_max_age: Duration,
     /// How long a failed message waits before it is retried. Later messages with its ordering key wait too. At most
     /// one day.
     pub backoff: Backoff,
@@ -149,7 +138,8 @@ impl Default for DeliveryPolicy {
             time_limit: 10 * SECOND,
             at_once: 1024,
             max_attempts: 5,
-            max_age: 7 * DAY,
+            max_age: None,
+            __private_default_max_age: 7 * DAY,
             backoff: Backoff::default(),
             stalled_after: Some(900 * SECOND),
         }
@@ -165,7 +155,7 @@ impl DeliveryPolicy {
         within("time_limit", &self.time_limit, SECOND / 10..=600 * SECOND)?;
         within("at_once", &self.at_once, 1..=10_000)?;
         within("max_attempts", &self.max_attempts, 1..=u32::MAX)?;
-        within("max_age", &self.max_age, SECOND..=Duration::MAX)?;
+        within("max_age", &self.max_age.unwrap_or(SECOND), SECOND..=Duration::MAX)?;
         within("backoff.max", &self.backoff.max, Duration::from_millis(1)..=DAY)?;
         within("backoff.initial", &self.backoff.initial, Duration::from_millis(1)..=self.backoff.max)?;
         within("backoff.factor", &self.backoff.factor, 1.0..=100.0)

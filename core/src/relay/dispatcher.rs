@@ -427,7 +427,7 @@ impl<'a> Dispatcher<'a> {
                 if !entries.is_empty() {
                     self.read_time = now.saturating_sub(self.call_started_at);
                 }
-                let has_old = entries.iter().any(|taken| taken.age >= self.target.policy.max_age);
+                let has_old = entries.iter().any(|taken| self.target.age_limit.is_reached(taken.age));
                 entries.into_iter().for_each(|taken| self.read_ahead.add(taken, now));
                 if has_old {
                     // They could otherwise be parked again before the next check.

@@ -1,14 +1,10 @@
 //! Key counters that enforce `max_keys` and `max_keys_per_scope` for the in-memory and embedded stores.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::Scope;
-
-/// The limit of a store and of a scope, unless it is set or the store derives its limits.
-pub(crate) const DEFAULT_MAX_KEYS: usize = 1_000_000;
 
 /// Returns the sizes of the successive purges that a claim runs when it hits a key limit. The caller stops once the
 /// key fits or no expired records remain.
@@ -22,9 +18,8 @@ pub(crate) fn purge_batch_sizes() -> impl Iterator<Item = usize> + Send {
 /// The number of keys in a store, in total and per scope, and the limits on both.
 #[derive(Debug)]
 pub(crate) struct KeyCounts {
-    max_keys: Option<usize>,
-    max_keys_per_scope: Option<usize>,
-    pub(super) derives_limits: Arc<AtomicBool>,
+    max_keys: usize,
+    max_keys_per_scope: usize,
     totals: Mutex<Totals>,
 }
 
@@ -37,34 +32,9 @@ struct Totals {
 }
 
 impl KeyCounts {
-    pub(crate) fn new(
-        max_keys: Option<usize>,
-        max_keys_per_scope: Option<usize>,
-        per_scope: HashMap<Scope, usize>,
-    ) -> Self {
+    pub(crate) fn new(max_keys: usize, max_keys_per_scope: usize, per_scope: HashMap<Scope, usize>) -> Self {
         let keys = per_scope.values().sum();
-        Self {
-            max_keys,
-            max_keys_per_scope,
-            derives_limits: Arc::default(),
-            totals: Mutex::new(Totals { keys, peak: keys, per_scope }),
-        }
-    }
-
-    fn max_keys(&self) -> usize {
-        self.limit(self.max_keys)
-    }
-
-    fn max_keys_per_scope(&self) -> usize {
-        self.limit(self.max_keys_per_scope)
-    }
-
-    fn limit(&self, setting: Option<usize>) -> usize {
-        match setting {
-            Some(max) => max,
-            None if self.derives_limits.load(Ordering::Relaxed) => usize::MAX,
-            None => DEFAULT_MAX_KEYS,
-        }
+        Self { max_keys, max_keys_per_scope, totals: Mutex::new(Totals { keys, peak: keys, per_scope }) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Totals> {
@@ -86,19 +56,19 @@ impl KeyCounts {
     /// Returns how many more keys fit before the store or its fullest scope reaches its limit.
     pub(crate) fn keys_left(&self) -> usize {
         let totals = self.lock();
-        let in_store = self.max_keys().saturating_sub(totals.keys);
-        if self.max_keys_per_scope() >= self.max_keys() {
+        let in_store = self.max_keys.saturating_sub(totals.keys);
+        if self.max_keys_per_scope >= self.max_keys {
             return in_store;
         }
         let fullest = totals.per_scope.values().max().copied().unwrap_or_default();
-        in_store.min(self.max_keys_per_scope().saturating_sub(fullest))
+        in_store.min(self.max_keys_per_scope.saturating_sub(fullest))
     }
 
     /// See [`Stats::key_capacity`](super::Stats::key_capacity).
     pub(crate) fn capacity(&self) -> Option<u64> {
         let totals = self.lock();
-        let max = self.max_keys() as u64;
-        let per_scope = Some(self.max_keys_per_scope() as u64).filter(|per_scope| *per_scope < max)?;
+        let max = self.max_keys as u64;
+        let per_scope = Some(self.max_keys_per_scope as u64).filter(|per_scope| *per_scope < max)?;
         let fullest = *totals.per_scope.values().max()? as u64;
         Some(per_scope.saturating_mul(totals.keys as u64).checked_div(fullest)?.min(max))
     }
@@ -112,11 +82,11 @@ impl KeyCounts {
         let mut totals = self.lock();
         let Totals { keys, per_scope, .. } = &mut *totals;
         let scope_count = per_scope.get_mut(scope);
-        if scope_count.as_ref().is_some_and(|count| **count >= self.max_keys_per_scope()) {
-            return full("max_keys_per_scope", self.max_keys_per_scope());
+        if scope_count.as_ref().is_some_and(|count| **count >= self.max_keys_per_scope) {
+            return full("max_keys_per_scope", self.max_keys_per_scope);
         }
-        if *keys >= self.max_keys() {
-            return full("max_keys", self.max_keys());
+        if *keys >= self.max_keys {
+            return full("max_keys", self.max_keys);
         }
         *keys += 1;
         match scope_count {

@@ -33,14 +33,13 @@ pub(crate) mod writes;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use crate::health::HealthCell;
-use crate::store::key_counts::KeyCounts;
 use crate::store::queue::QueueName;
 use crate::store::timeline::Timeline;
 use key_table::Keys;
@@ -63,11 +62,9 @@ impl std::panic::RefUnwindSafe for LocalState {}
 #[derive(Default)]
 struct State {
     id: std::sync::OnceLock<u64>,
-    derives_limits: Arc<AtomicBool>,
     disk: std::sync::OnceLock<DiskInfo>,
     timeline: std::sync::OnceLock<AssertUnwindSafe<Arc<Timeline>>>,
     keys: Keys,
-    reserves_connections: AtomicBool,
     maintenance: Maintenance,
     poll: AssertUnwindSafe<poll::Poll>,
     dead_letter_filter: std::sync::OnceLock<step_sweep::DeadLetterFilter>,
@@ -107,18 +104,6 @@ impl LocalState {
         *self.0.id.get_or_init(rand::random)
     }
 
-    /// For `einmal-app`: makes all handlers on this store leave some connections of their pool free.
-    #[doc(hidden)]
-    pub fn reserve_connections(&self) {
-        self.0.reserves_connections.store(true, Ordering::Relaxed);
-    }
-
-    /// For `einmal-app`: applies the row `ignores_downtime` of the table of defaults.
-    #[doc(hidden)]
-    pub fn ignore_downtime(&self) {
-        self.timeline().into_iter().for_each(Timeline::ignore_downtime);
-    }
-
     /// Reports or clears the `problem` that a transactional step has found in its `database`.
     pub(crate) fn report_step_durability(&self, database: usize, problem: Option<&str>, now: Duration) {
         self.0.step_durability.update(&self.0.health, database, problem, now);
@@ -132,29 +117,6 @@ impl LocalState {
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub(crate) fn set_timeline(&self, timeline: &Arc<Timeline>) {
         self.0.timeline.get_or_init(|| AssertUnwindSafe(Arc::clone(timeline)));
-    }
-
-    pub(crate) fn reserves_connections(&self) -> bool {
-        self.0.reserves_connections.load(Ordering::Relaxed)
-    }
-
-    /// Creates the state of a store whose `counts` follow [`derive_limits`](Self::derive_limits).
-    pub(crate) fn with_counts(counts: &KeyCounts) -> Self {
-        Self(Arc::new(State { derives_limits: Arc::clone(&counts.derives_limits), ..State::default() }))
-    }
-
-    /// For `einmal-app`: applies the row `derives_store_limits` of the table of defaults. A store is opened before
-    /// its service chooses a column.
-    #[doc(hidden)]
-    pub fn derive_limits(&self) {
-        self.0.derives_limits.store(true, Ordering::Relaxed);
-    }
-
-    /// For stores: returns whether [`derive_limits`](Self::derive_limits) was called.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn derives_limits(&self) -> bool {
-        self.0.derives_limits.load(Ordering::Relaxed)
     }
 
     #[cfg(any(feature = "sled", feature = "fjall"))]

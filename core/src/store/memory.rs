@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::key_counts::{DEFAULT_MAX_KEYS, KeyCounts, purge_batch_sizes};
+use super::key_counts::{KeyCounts, purge_batch_sizes};
 use super::pagination::{self, PageCollector};
 use super::queue::QueueStore;
 use super::steps::StepStore;
@@ -47,7 +47,7 @@ use crate::message::id::{DedupKey, KeyMap};
 pub struct MemoryConfig {
     /// The maximum number of records in the store.
     pub max_keys: usize,
-    /// The maximum number of records in one scope.
+    /// The maximum number of records in one scope. By default, only `max_keys` applies.
     pub max_keys_per_scope: usize,
     /// The maximum size of a stored result, in bytes.
     pub max_value: usize,
@@ -55,7 +55,7 @@ pub struct MemoryConfig {
 
 impl Default for MemoryConfig {
     fn default() -> Self {
-        Self { max_keys: 1_000_000, max_keys_per_scope: DEFAULT_MAX_KEYS, max_value: 256 * 1024 }
+        Self { max_keys: 1_000_000, max_keys_per_scope: usize::MAX, max_value: 256 * 1024 }
     }
 }
 
@@ -151,9 +151,8 @@ impl MemoryStore {
     /// Creates an empty store.
     #[must_use]
     pub fn new(config: MemoryConfig, clock: Arc<dyn Clock>) -> Self {
-        let per_scope = Some(config.max_keys_per_scope).filter(|&max| max != DEFAULT_MAX_KEYS);
-        let counts = KeyCounts::new(Some(config.max_keys), per_scope, HashMap::new());
-        let local = LocalState::with_counts(&counts);
+        let counts = KeyCounts::new(config.max_keys, config.max_keys_per_scope, HashMap::new());
+        let local = LocalState::default();
         let keys = ShardedRecords { shards: Default::default(), counts, last_fence: AtomicU64::new(0) };
         Self {
             keys: Arc::new(keys),

@@ -48,13 +48,6 @@ pub use take::{
     EntryLocation, MAX_RUN, Shard, ShardAssignment, ShardLease, Take, Taken, TakenBatch, Verdict,
 };
 
-// The names that these types had in earlier versions, kept for compatibility.
-#[doc(hidden)]
-pub use self::{
-    EntryLocation as Place, ListKind as Which, NoteRequest as Noting, QueueChanges as Attached,
-    ShardAssignment as Holding, TakenBatch as Takings,
-};
-
 /// A set of named, durable queues. A store provides it through [`DedupStore::queue`](crate::DedupStore::queue).
 ///
 /// Producers add entries with [`settle_with`](Self::settle_with), [`push`](Self::push) or [`accept`](Self::accept).

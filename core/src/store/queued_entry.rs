@@ -58,6 +58,8 @@ pub(crate) struct QueuedEntry {
     pub(crate) retention: Duration,
     /// The monotonic time at which the entry was taken, and for how long it had been due by then.
     pub(crate) taken: (Duration, Duration),
+    /// Its age at its first attempt. It is set only if the deadline counts from then.
+    pub(crate) initial_wait: OnceLock<Duration>,
 }
 
 impl QueuedEntry {
@@ -76,6 +78,11 @@ impl QueuedEntry {
         let (taken_at, age) = self.taken;
         let age = age.saturating_add(self.store.clock.monotonic().saturating_sub(taken_at));
         self.store.timeline().map_or(age, |timeline| timeline.without_gaps(age))
+    }
+
+    /// Returns the part of its age that counts towards its deadline.
+    pub(crate) fn counted_age(&self) -> Duration {
+        self.age().saturating_sub(self.initial_wait.get().copied().unwrap_or_default())
     }
 
     pub(crate) async fn report_progress(&self, note: Bytes) -> Result<(), StoreError> {

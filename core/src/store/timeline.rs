@@ -13,7 +13,6 @@
     allow(dead_code, reason = "only embedded stores have a timeline")
 )]
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -34,24 +33,17 @@ pub(crate) struct Gap {
 pub(crate) struct Timeline {
     time: StoreTime,
     gaps: Vec<Gap>,
-    /// The user's setting, which takes precedence over `ignores_by_default`.
-    counts_downtime: Option<bool>,
-    ignores_by_default: AtomicBool,
+    counts_downtime: bool,
 }
 
 impl Timeline {
-    pub(crate) const fn new(time: StoreTime, gaps: Vec<Gap>, counts_downtime: Option<bool>) -> Self {
-        Self { time, gaps, counts_downtime, ignores_by_default: AtomicBool::new(false) }
-    }
-
-    pub(crate) fn ignore_downtime(&self) {
-        self.ignores_by_default.store(true, Ordering::Relaxed);
+    pub(crate) const fn new(time: StoreTime, gaps: Vec<Gap>, counts_downtime: bool) -> Self {
+        Self { time, gaps, counts_downtime }
     }
 
     /// Returns `None` if downtime counts.
     pub(crate) fn ignored_gaps(&self) -> Option<&[Gap]> {
-        let counts = self.counts_downtime.unwrap_or_else(|| !self.ignores_by_default.load(Ordering::Relaxed));
-        (!counts).then_some(self.gaps.as_slice())
+        (!self.counts_downtime).then_some(self.gaps.as_slice())
     }
 
     fn gaps(&self) -> impl Iterator<Item = &Gap> {

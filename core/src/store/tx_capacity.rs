@@ -14,7 +14,6 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use super::LocalState;
 use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::delivery::Position;
@@ -50,7 +49,6 @@ pub enum PoolSize {
 struct Inner {
     size: PoolSize,
     max_request_wait: Duration,
-    local: LocalState,
     /// All HTTP routes count as one consumer.
     routes: TxShare,
     has_routes: AtomicBool,
@@ -221,14 +219,13 @@ impl State {
 }
 
 impl TxCapacity {
-    /// Creates the capacity of a pool for the store that has `local`. A worker waits for as long as it takes, and a
+    /// Creates the capacity of a pool. A worker waits for as long as it takes, and a
     /// request for at most `max_request_wait`.
     #[must_use]
-    pub fn new(size: PoolSize, max_request_wait: Duration, local: LocalState) -> Self {
+    pub fn new(size: PoolSize, max_request_wait: Duration) -> Self {
         Self(Arc::new(Inner {
             size,
             max_request_wait,
-            local,
             routes: Default::default(),
             has_routes: AtomicBool::new(false),
             unknown_size_warning: Once::new(),
@@ -317,7 +314,7 @@ impl TxCapacity {
 
     /// Takes a slot, or joins the queue for one.
     pub(crate) fn request(&self, share: &TxShare, partition: Option<u64>) -> TxSlot {
-        if self.0.size == PoolSize::Unknown && self.0.local.reserves_connections() {
+        if self.0.size == PoolSize::Unknown {
             self.0.unknown_size_warning.call_once(|| {
                 tracing::warn!(
                     "handlers can take every connection of the pool, because its size is unknown: call \
@@ -372,11 +369,10 @@ impl TxCapacity {
 
     /// Returns the number of slots in use at which this consumer must wait.
     fn limit_for(&self, share: &TxShare) -> usize {
-        let reserves = self.0.local.reserves_connections();
         let mut limit = match self.0.size {
             // A fifth of the pool stays free for the rest of the program.
-            PoolSize::Shared(size) if reserves => size - size.div_ceil(5),
-            PoolSize::Shared(size) | PoolSize::Dedicated(size) => size,
+            PoolSize::Shared(size) => size - size.div_ceil(5),
+            PoolSize::Dedicated(size) => size,
             PoolSize::Unknown => usize::MAX,
         };
         // Workers leave one slot to the HTTP routes, until those hold one.
@@ -386,7 +382,7 @@ impl TxCapacity {
             limit -= 1;
         }
         // The last slot is for a consumer that has none, which would otherwise wait for another's slow handlers.
-        if reserves && share.held() > 0 && limit >= MIN_SLOTS_TO_RESERVE {
+        if share.held() > 0 && limit >= MIN_SLOTS_TO_RESERVE {
             limit -= 1;
         }
         limit.max(1)
@@ -503,7 +499,7 @@ mod tests {
 
     #[test]
     fn workers_leave_a_slot_to_routes() {
-        let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO, LocalState::default());
+        let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO);
         capacity.reserve_for_routes();
         let workers: Vec<_> = (0..4).map(|_| capacity.request(&TxShare::default(), None)).collect();
         assert_eq!(workers.iter().filter(|slot| slot.is_granted()).count(), 3);

@@ -2,19 +2,20 @@
 //! broker.
 
 pub(crate) mod batches;
+pub(crate) mod choices;
+mod for_adapters;
 pub(crate) mod own_loop;
 mod report;
-mod resolve;
-mod retries;
+mod service;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::defaults::Defaults;
 use crate::error::InvalidSetting;
 use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
 use crate::flow::claim::single_write::InboxMode;
 use crate::flow::execution::rebuild::{Rebuild, Rebuilding};
+use crate::flow::outcome::retries::resolve::Runner;
 use crate::handler::{
     BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Failure, Handler, InTx, Recovered, Run,
     TxHandler,
@@ -33,10 +34,11 @@ use crate::store::DedupStore;
 use crate::store::transactional::TransactionalStore;
 
 use super::{DurableRetries, Lanes, Limits, Worker, WorkerConfig};
+use batches::BatchNeeds;
+use choices::{Choices, OrderChoice};
+use report::WorkerReport;
 pub use report::log_settings;
-use resolve::Explicit;
-pub use resolve::{InCode, Overrides};
-use retries::StoreSupport;
+pub use service::Overrides;
 
 /// The broker-specific part of a [`WorkerBuilder`], usually the consumer's configuration.
 pub trait Adapter: Sized {
@@ -50,13 +52,6 @@ pub trait Adapter: Sized {
 
     /// Returns the default scope, such as the consumer group or the queue.
     fn scope(&self) -> &str;
-
-    /// Unused. It remains for adapters written against earlier versions; the worker now observes the
-    /// [origins](crate::Origin) of its deliveries.
-    #[doc(hidden)]
-    fn reads_several(&self) -> bool {
-        false
-    }
 
     /// Returns whether the worker should warn at startup if its store is local to the process, because a broker could
     /// redeliver a message to a process with another store. It has no other effect.
@@ -97,13 +92,14 @@ pub struct Chosen<L> {
     pub worker: WorkerConfig,
     /// The dead-letter destination. With `None`, a message that fails permanently stays unsettled.
     pub letters: Option<L>,
-    pub(crate) explicit: Explicit,
+    pub(crate) choices: Choices,
+    batch_needs: Option<BatchNeeds>,
 }
 
 /// For adapters: returns whether the lanes come from [`WorkerBuilder::order_by_key`].
 #[must_use]
-pub const fn orders_by_key<L>(chosen: &Chosen<L>) -> bool {
-    chosen.explicit.orders_by_key
+pub fn orders_by_key<L>(chosen: &Chosen<L>) -> bool {
+    chosen.choices.orders_by_key()
 }
 
 /// Builds the worker of an adapter.
@@ -139,12 +135,15 @@ pub struct WorkerBuilder<A: Adapter> {
 impl<A: Adapter> WorkerBuilder<A> {
     /// For adapters: creates a builder with `worker` as the default configuration.
     pub fn new(adapter: A, worker: WorkerConfig) -> Self {
+        let mut settings = Settings::default();
+        settings.runner = Runner::Consumer;
         let chosen = Chosen {
-            settings: Settings::default(),
+            settings,
             policy: Policy::default(),
             worker,
             letters: Some(A::Letters::default()),
-            explicit: Explicit::default(),
+            choices: Choices::default(),
+            batch_needs: None,
         };
         Self { adapter, scope: None, rebuild: None, default_lanes: worker.lanes, chosen }
     }
@@ -153,27 +152,10 @@ impl<A: Adapter> WorkerBuilder<A> {
         &self.adapter
     }
 
-    /// For `einmal-app`: selects the column of the table of defaults.
-    #[doc(hidden)]
-    pub const fn with_defaults(mut self, defaults: &'static Defaults) -> Self {
-        self.chosen.settings.defaults = defaults;
-        self
-    }
-
-    /// For `einmal-app`: returns the ordering and concurrency settings so far.
-    #[doc(hidden)]
-    pub const fn worker_config(&self) -> WorkerConfig {
-        self.chosen.worker
-    }
-
-    /// For `einmal-app`: returns what was set with [`scope`](Self::scope).
-    #[doc(hidden)]
-    pub const fn explicit_scope(&self) -> Option<&Scope> {
-        self.scope.as_ref()
-    }
-
-    /// Sets the scope within which a message ID is handled once. The default is the consumer group or the queue.
+    /// Sets the scope within which a message ID is handled once. The default is the consumer group or the queue. Two
+    /// different scopes are refused.
     pub fn scope(mut self, scope: Scope) -> Self {
+        self.chosen.choices.set_scope(&scope);
         self.scope = Some(scope);
         self
     }
@@ -194,6 +176,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// structured CloudEvent. It never uses the record key or the offset.
     pub fn identify(mut self, identify: Identify) -> Self {
         self.chosen.settings = self.chosen.settings.identify(identify);
+        self.chosen.choices.set_identify();
         self
     }
 
@@ -203,7 +186,7 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
-    /// Sets how an inbox stores its claims and outcomes. The default is [`InboxMode::ClaimFirst`].
+    /// Sets how an inbox stores its claims and outcomes. The default is [`InboxMode::SingleWrite`].
     pub const fn inbox_mode(mut self, mode: InboxMode) -> Self {
         self.chosen.settings.inbox_mode = Some(mode);
         self
@@ -221,87 +204,96 @@ impl<A: Adapter> WorkerBuilder<A> {
         self
     }
 
-    /// Sets the handler's timeouts, retries and limits.
+    /// Sets the handler's timeouts, retries and limits. Values that `policy` does not set stay as they are.
     pub fn policy(mut self, policy: Policy) -> Self {
         self.chosen.policy = policy.after(self.chosen.policy);
         self
     }
 
-    /// Sets all settings for ordering and concurrency, including those for which the adapter has its own default. To
-    /// change one setting, use a setter such as [`lanes`](Self::lanes) or [`concurrency`](Self::concurrency).
+    /// Sets several settings for ordering and concurrency. To change one, use a setter such as [`lanes`](Self::lanes)
+    /// or [`concurrency`](Self::concurrency).
     ///
-    /// A field that has its default value does not undo an earlier call of its setter. For `lanes`, that holds only
-    /// under `Service::builder`.
+    /// A field that has its default value does not undo an earlier call. However, on an unordered queue, its
+    /// `Lanes::Partition` runs the messages one at a time, unless you have chosen another order.
     pub fn worker(mut self, worker: WorkerConfig) -> Self {
-        self.chosen.set_worker(worker);
+        // The user may need this order, so it wins over an adapter that has none, although it is the field's default.
+        if self.default_lanes == Lanes::None {
+            self.chosen.worker.lanes = worker.lanes;
+        }
+        self.chosen.choices.set_config(worker);
         self
     }
 
-    /// Sets which deliveries are processed in order. The default depends on the adapter.
+    /// Sets which deliveries are processed in order. The default depends on the adapter. Two different orders are
+    /// refused.
+    ///
+    /// With [durable retries](Self::durable_retries), a failed message delays only its own key, even under
+    /// [`Lanes::Partition`]. To block the whole partition, call [`strict_partition_order`](Self::strict_partition_order).
     pub fn lanes(mut self, lanes: Lanes) -> Self {
-        self.chosen.worker.lanes = lanes;
-        self.chosen.explicit.lanes = Some(lanes);
-        self.chosen.explicit.orders_by_key = false;
+        self.chosen.choices.set_order(OrderChoice::Lanes(lanes));
+        self
+    }
+
+    /// Processes each partition or queue in order even if a message fails: it blocks all later messages until it
+    /// succeeds or is dead-lettered. [Durable retries](Self::durable_retries) are then off by default. If you turn them
+    /// on, a message waits in place until its deadline.
+    pub fn strict_partition_order(mut self) -> Self {
+        self.chosen.choices.set_order(OrderChoice::StrictPartition);
         self
     }
 
     /// Processes the messages of each [ordering key](crate::Delivery::ordering_key) in order, and different keys
-    /// concurrently. This and [`lanes`](Self::lanes) replace each other.
+    /// concurrently.
     ///
     /// Unlike with [`Lanes::Key`], messages without a key keep the adapter's default order, which on Kafka is that of
     /// their partition. They hold no key while they wait in the store. An empty key counts as no key, and so does a
     /// routing key or subject that only repeats the name of its queue or stream. Different keys also share
     /// claims, batches and shared transactions, which makes this faster than `Lanes::Key`.
     pub fn order_by_key(mut self) -> Self {
-        self = self.lanes(Lanes::Key);
-        self.chosen.explicit.orders_by_key = true;
+        self.chosen.choices.set_order(OrderChoice::ByKey);
         self
     }
 
     /// Sets the maximum number of concurrent handlers. See [`Limits::handlers`].
     pub fn concurrency(mut self, handlers: usize) -> Self {
-        self.chosen.worker.limits.handlers = handlers;
-        self.chosen.explicit.concurrency = Some(handlers);
-        self.chosen.explicit.limits.handlers = handlers;
+        self.chosen.choices.handlers = Some(handlers);
         self
     }
 
-    /// Sets all concurrency and memory limits. An earlier [`concurrency`](Self::concurrency) remains if
-    /// [`Limits::handlers`] has its default value.
+    /// Sets the concurrency and memory limits. A field that has its default value does not undo an earlier call.
     pub fn limits(mut self, limits: Limits) -> Self {
-        self.chosen.set_limits(limits);
+        self.chosen.choices.set_limits(limits);
         self
     }
 
     /// Sets how long running handlers may continue after a shutdown request. See [`WorkerConfig::drain`].
     pub fn drain(mut self, drain: Duration) -> Self {
-        self.chosen.worker.drain = drain;
-        self.chosen.explicit.drain = Some(drain);
+        self.chosen.choices.drain = Some(drain);
         self
     }
 
     /// Sets how long a delivery may be in flight before the worker fails readiness. The default is three times the
     /// policy's `time_limit`, and at least 15 min. See [`WorkerConfig::stalled_after`].
     pub fn stalled_after(mut self, stalled_after: Duration) -> Self {
-        self.chosen.worker.stalled_after = stalled_after;
-        self.chosen.explicit.stalled_after = Some(stalled_after);
+        self.chosen.choices.stalled_after = Some(stalled_after);
         self
     }
 
-    /// Turns [`DurableRetries`] on, or off with `None`. They are off by default. The store then holds the only copy of
-    /// each waiting message, so it must not lose confirmed writes.
+    /// Sets the [`DurableRetries`], or turns them off with `None`. A second call must repeat the values of the first.
     ///
-    /// After `lanes(Lanes::Partition)` and on a FIFO queue, a message waits in place for the same period.
+    /// The store holds the only copy of each waiting message. So they are on by default only for jobs, an inbox, an
+    /// embedded store, and a store that loses nothing in a failover. On other stores, this call accepts the risk.
+    ///
+    /// With [`strict_partition_order`](Self::strict_partition_order) and on a FIFO queue, a message waits in place.
     pub fn durable_retries(mut self, retries: impl Into<Option<DurableRetries>>) -> Self {
-        self.chosen.explicit.retries = Some(retries.into());
+        self.chosen.choices.set_durable_retries(retries.into());
         self
     }
 
-    /// Sets the [`CircuitBreaker`], which protects good messages during an outage behind the handler. There is none by
-    /// default, and `None` removes it.
+    /// Sets the [`CircuitBreaker`], which protects good messages during an outage behind the handler, or turns it off
+    /// with `None`. By default, only a worker without [durable retries](Self::durable_retries) has one.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
-        self.chosen.settings.control.breaker = breaker.into();
-        self.chosen.explicit.has_breaker_choice = true;
+        self.chosen.choices.retries.breaker = Some(breaker.into());
         self
     }
 
@@ -435,12 +427,15 @@ pub fn build_worker<A: Adapter>(
         Some(scope) => scope,
         None => default_scope(adapter.scope())?,
     };
+    chosen.choices.check()?;
     chosen.settings.scope = Some(scope.clone());
-    chosen.resolve();
+    chosen.settings.policy = chosen.policy;
+    chosen.settings.retry_setup = chosen.choices.retries;
+    chosen.worker = chosen.choices.config(&chosen.worker, &chosen.policy);
     chosen.fit_batches(&*handler, &*store, adapter.__private_has_partition_quotas());
     let config = chosen.worker;
-    let explicit = chosen.explicit;
-    let parts = WorkerParts { store, handler, scope, rebuild, default_lanes, config, explicit, has_broker };
+    let choices = chosen.choices.clone();
+    let parts = WorkerParts { store, handler, scope, rebuild, default_lanes, config, choices, has_broker };
     adapter.join(chosen, |settings| parts.build(settings))
 }
 
@@ -459,22 +454,33 @@ struct WorkerParts {
     rebuild: Option<Rebuild>,
     default_lanes: Lanes,
     config: WorkerConfig,
-    explicit: Explicit,
+    choices: Choices,
     has_broker: bool,
 }
 
 impl WorkerParts {
     fn build(self, mut settings: Settings) -> Result<Worker, InvalidSetting> {
-        let Self { store, handler, scope, rebuild, default_lanes, config, explicit, has_broker } = self;
+        let Self { store, handler, scope, rebuild, default_lanes, config, choices, has_broker } = self;
         if let Some(rebuild) = rebuild {
             settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
         }
-        let support = StoreSupport::new(&*store, handler.uses_transactions());
-        retries::resolve(&mut settings, &explicit, &support)?;
-        let order_rule = explicit.order_rule(default_lanes, config.lanes, &settings);
-        report::warn_of_unused(&settings, &config);
-        log_settings(&settings, Some(&config));
+        let ignored_key = settings.ignored_key.clone();
+        let report = WorkerReport::new(&settings, config);
         let flow = checked_flow(Arc::clone(&store), &*handler, settings)?;
+        let is_loop_with_retries = flow.is_own_loop && flow.retries.durable.is_some();
+        let order_rule = choices.order_rule(default_lanes, config.lanes, is_loop_with_retries, ignored_key);
+        if flow.dead_letter_holds_key() && config.lanes == Lanes::None && !report.is_for_jobs() {
+            let problem = "has no effect on unordered messages: call `order_by_key`, or remove it";
+            return Err(InvalidSetting::new("dead_letter_holds_key", problem));
+        }
+        report.log(&flow.retries, &*store);
+        if choices.order.is_none() && config.lanes != default_lanes && !report.is_for_jobs() {
+            tracing::warn!(
+                %scope,
+                "`worker` sets `Lanes::Partition`, which runs a queue's messages one at a time: call `lanes` or \
+                 `strict_partition_order` to choose the order"
+            );
+        }
         if has_broker && !store.capabilities().shared {
             tracing::warn!(
                 "the store is local to this process, so a message that is redelivered to another process can run again \

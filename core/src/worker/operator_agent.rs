@@ -327,7 +327,7 @@ impl<'a> OperatorAgent<'a> {
                 biased;
                 ended = source.run(worker) => {
                     // The store has the only copy of a stored message. For a redrive, the next claim reports the error.
-                    if let Some(error) = ended.err().filter(|_| flow.retries.is_some()) {
+                    if let Some(error) = ended.err().filter(|_| flow.retries.durable.is_some()) {
                         self.shared.fail(Unsettled::Store(error));
                     }
                     return;
@@ -340,7 +340,7 @@ impl<'a> OperatorAgent<'a> {
 
     async fn wake_retries(&self) {
         let flow = &self.shared.flow;
-        if flow.retries.is_none() || !flow.mode.get().is_enforced() {
+        if flow.retries.durable.is_none() || !flow.mode.get().is_enforced() {
             // A consumer can have stored messages from an earlier configuration.
             let has_stored =
                 |work: &PendingWork| self.redriven.is_some() && work.has_entries && !work.has_redrive;

@@ -255,7 +255,7 @@ fn explicit_default_retention_is_not_overridden() {
     let default = einmal::Policy::default();
     let week = default.rules().retention;
     let chosen = einmal::Policy::builder().retention(week).build().unwrap();
-    assert_eq!(chosen, default);
+    assert_eq!(chosen.rules(), default.rules());
     assert_eq!(
         [chosen, default].map(|policy| policy.or_retention(2 * week).rules().retention),
         [week, 2 * week]

@@ -37,7 +37,7 @@ use axum::http::StatusCode;
 use einmal_app::jobs::{Enqueued, JobError};
 use einmal_app::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use einmal_app::{Bytes, Consumer, Fingerprint, FingerprintPolicy, Job, Jobs, Json, Message, Mqtt, Policy};
-use einmal_app::{IdSource, Identify, Scope, Sender, Service, SledConfig, SledStore, handler};
+use einmal_app::{Scope, Sender, Service, SledConfig, SledStore, handler};
 
 const MAX_READING_BYTES: usize = 16 << 10;
 
@@ -117,9 +117,12 @@ async fn main() -> Result<()> {
     let scope = variable("DEVICE_NAME")?;
 
     // Both inputs must declare `shared_across_origins`, or Einmal warns that their IDs might collide.
-    let ids = Identify::new([IdSource::json_pointer("/id")]).strict_json().shared_across_origins();
     // MQTT readings run in order within their topic, so give each sensor one topic.
-    let mqtt = Mqtt::from_env()?.subscribe("sensors/#", "gateway").scope(&scope).identify(ids);
+    let mqtt = Mqtt::from_env()?
+        .subscribe("sensors/#", "gateway")
+        .scope(&scope)
+        .id_at("/id")
+        .shared_across_origins();
     let mqtt = mqtt.fingerprint(FingerprintPolicy::CanonicalJson { leave_out: Vec::new() });
     // Of the MQTT messages that are no valid readings, only the last 50 are kept.
     let mqtt = mqtt.max_dead_letters(50).configure_client(|client| client.max_payload(MAX_READING_BYTES));

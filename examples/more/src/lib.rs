@@ -5,7 +5,6 @@
 //! - Configuring and running a worker: `settings` and `session`.
 //! - Signals, monitoring and output: `signals`, `metrics`, `progress` and `report`.
 //! - Generating payments: `produce` and `stream`.
-//! - Starting the examples that live in other packages: `launch`.
 //!
 //! The code in the README and in the pages under `docs` is compiled here too, as doc tests.
 #![cfg(feature = "workers")]
@@ -19,7 +18,6 @@
 
 pub mod accounts;
 pub mod handler;
-pub mod launch;
 pub mod ledger;
 pub mod metrics;
 pub mod produce;
@@ -92,7 +90,6 @@ pages! {
     operations_redis: "../../../docs/operations/redis.md",
     operations_embedded_stores: "../../../docs/operations/embedded-stores.md",
     reference_settings: "../../../docs/reference/settings.md",
-    reference_defaults: "../../../docs/reference/defaults.md",
     reference_dependencies: "../../../docs/reference/dependencies.md",
     reference_metrics: "../../../docs/reference/metrics.md",
     reference_dead_letter_headers: "../../../docs/reference/dead-letter-headers.md",

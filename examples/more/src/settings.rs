@@ -21,8 +21,8 @@ pub struct WorkerArgs {
     durability: DurabilityArg,
     /// The maximum number of IDs in the store, each of which takes 500 to 1,000 bytes. At the limit, consumption
     /// pauses.
-    #[arg(long, env = "EINMAL_MAX_KEYS", value_name = "N", default_value_t = 1_000_000)]
-    max_keys: usize,
+    #[arg(long, env = "EINMAL_MAX_KEYS", value_name = "N")]
+    max_keys: Option<usize>,
     /// How long an outcome is retained to recognise duplicates. It must be longer than the broker may redeliver a
     /// message: a Kafka topic retains messages for 7 days by default.
     #[arg(long, env = "EINMAL_RETENTION", value_name = "TIME", default_value = "8d", value_parser = humantime::parse_duration)]
@@ -30,12 +30,12 @@ pub struct WorkerArgs {
     /// How long a claim lasts without renewal. It is renewed after each third of this time.
     #[arg(long, env = "EINMAL_LEASE", value_name = "TIME", default_value = "30s", value_parser = humantime::parse_duration)]
     lease: Duration,
-    /// The number of failed attempts after which a payment is dead-lettered.
-    #[arg(long, env = "EINMAL_ATTEMPTS", value_name = "N", default_value_t = 5)]
-    attempts: u32,
+    /// The number of failed attempts after which a payment is dead-lettered. Without it, retries end after 18 hours.
+    #[arg(long, env = "EINMAL_ATTEMPTS", value_name = "N")]
+    attempts: Option<u32>,
     /// The maximum backoff after the first failure. It doubles after each further failure, up to 5m.
-    #[arg(long, env = "EINMAL_BACKOFF", value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
-    backoff: Duration,
+    #[arg(long, env = "EINMAL_BACKOFF", value_name = "TIME", value_parser = humantime::parse_duration)]
+    backoff: Option<Duration>,
     /// How long running handlers may continue after a shutdown signal.
     #[arg(long, env = "EINMAL_DRAIN", value_name = "TIME", default_value = "20s", value_parser = humantime::parse_duration)]
     pub drain: Duration,
@@ -84,9 +84,11 @@ impl WorkerArgs {
             DurabilityArg::Fsync => Durability::Fsync,
             DurabilityArg::Flush => Durability::Flush,
         };
-        let config = SledConfig::builder(&self.store).durability(durability);
-        let config = config.max_keys(self.max_keys).max_keys_per_scope(self.max_keys).build()?;
-        let store = SledStore::open(config)
+        let mut config = SledConfig::builder(&self.store).durability(durability);
+        if let Some(max_keys) = self.max_keys {
+            config = config.max_keys(max_keys).max_keys_per_scope(max_keys);
+        }
+        let store = SledStore::open(config.build()?)
             .await
             .with_context(|| format!("could not open the store in {}", self.store.display()))?;
         let ledger = self.ledger.as_deref().map(Ledger::open).transpose()?;
@@ -94,9 +96,14 @@ impl WorkerArgs {
     }
 
     pub fn policy(&self) -> Result<Policy, InvalidSetting> {
-        let backoff = Backoff { initial: self.backoff, ..Backoff::default() };
-        let policy = Policy::builder().retention(self.retention).lease(self.lease);
-        policy.max_attempts(self.attempts).backoff(backoff).build()
+        let mut policy = Policy::builder().retention(self.retention).lease(self.lease);
+        if let Some(attempts) = self.attempts {
+            policy = policy.max_attempts(attempts);
+        }
+        if let Some(initial) = self.backoff {
+            policy = policy.backoff(Backoff { initial, ..Backoff::default() });
+        }
+        policy.build()
     }
 
     pub fn book(&self, ledger: Option<Ledger>) -> Book {

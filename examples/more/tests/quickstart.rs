@@ -93,14 +93,3 @@ fn killed_run_does_not_block_the_next_run() {
     assert!(short_run(&["--keep"]).status.success());
     assert!(!short_run(&[]).status.success(), "the files of a run with --keep must not be deleted");
 }
-
-#[test]
-fn launcher_runs_the_example_from_its_own_package() {
-    let mut launcher = Command::new(env!("CARGO_BIN_EXE_amqp_worker"));
-    let output_text = launcher.env("CARGO", "echo").args(["consume", "--help"]).output().unwrap().stdout;
-    let output_text = String::from_utf8(output_text).unwrap();
-    assert!(
-        output_text.contains("-p einmal-amqp-worker") && output_text.ends_with("-- consume --help\n"),
-        "{output_text}"
-    );
-}

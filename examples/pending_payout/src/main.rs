@@ -5,8 +5,8 @@
 //! - **Every attempt asks the bank before it pays.** The bank forgets an idempotency key after a day, and a check, a
 //!   retry or a redrive can come later. The key covers only a call that the bank's search does not show yet. So the
 //!   search must show a transfer before its key is forgotten, and for as long as you might redrive the job.
-//! - **Both `max_age` and `period` are raised.** By default, a snooze ends after a day, and a few errors in a row
-//!   dead-letter a job that is older than 18 hours. After 14 days, the job becomes a dead letter that you can redrive.
+//! - **The deadline, `max_age`, is raised.** By default, a snooze ends after a day, and a few errors dead-letter a job
+//!   that is older than 18 hours. After 14 days, the job becomes a dead letter that you can redrive.
 //! - **Only a decline is refunded.** After an error, the money may have left, so the payout stays debited. To resolve
 //!   it by hand, dead-letter its job, ask the bank, and change the row's `status`, so that a redrive can't pay it.
 //! - **Even a 400 is retried**, because a bad release causes it for all payouts, and deploying the fix resumes them. A
@@ -35,8 +35,8 @@ use anyhow::Context as _;
 use einmal_app::extract::Prepared;
 use einmal_app::postgres::reject_bad_data;
 use einmal_app::{
-    Consumer, Context, DurableRetries, Failure, Job, Jobs, Json, Kafka, Policy, ResultExt, Sender, Service,
-    State, handler, store,
+    Consumer, Context, Failure, Job, Jobs, Json, Kafka, Policy, ResultExt, Sender, Service, State, handler,
+    store,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -181,9 +181,7 @@ async fn main() -> anyhow::Result<()> {
     let payouts = Kafka::from_env()?.topic(variable("PAYOUTS_TOPIC")?).id_at("/id").order_by_key();
     let on_payout =
         handler(debit).with_state(transfers.clone()).classify(reject_bad_data(&["positive_amount"]));
-    let checks = Consumer::jobs(&transfers)
-        .policy(Policy::builder().max_age(MAX_PENDING).build()?)
-        .durable_retries(DurableRetries::default().period(MAX_PENDING));
+    let checks = Consumer::jobs(&transfers).policy(Policy::builder().max_age(MAX_PENDING).build()?);
     Service::builder(store)
         .consume(payouts, on_payout)
         .consume(checks, handler(record).prepare(check).with_state(app))

@@ -204,7 +204,8 @@ impl Accept {
     /// Sets what happens when the result of an interrupted run is unknown.
     ///
     /// [`Park`](OnUnknown::Park) forbids a second run: the operation ends as `interrupted`, unless
-    /// [`recover`](Self::recover) determines the result.
+    /// [`recover`](Self::recover) determines the result. That is the default if `recover` is set. Otherwise the
+    /// default is to run the handler again.
     pub const fn on_unknown(mut self, on_unknown: OnUnknown) -> Self {
         self.on_unknown = Some(on_unknown);
         self
@@ -359,7 +360,7 @@ impl IdempotencyLayerBuilder {
         let policy = config.policy(route.max_response).max_attempts(attempts).backoff(accept.backoff);
         let policy = accept.on_unknown.into_iter().fold(policy, PolicyBuilder::on_unknown);
         let policy = policy.time_limit(accept.time_limit).build()?;
-        let worker = jobs.worker().with_defaults(&einmal::defaults::Defaults::RECOMMENDED).policy(policy);
+        let worker = jobs.worker().policy(policy);
         // A request that is queued behind long-running handlers is not a stall.
         let worker = worker.worker(WorkerConfig { stalled_after: Duration::MAX, ..accept.worker });
         // Only `Accept::retries` decides the retries. With a breaker, the failing requests of one caller would delay

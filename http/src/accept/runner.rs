@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::adapt::{AttemptTimer, Running};
 use einmal::claim::Claim;
 use einmal::{Context, Effect, Failure, Recovered, Reply, Run};
 use futures_util::FutureExt;
@@ -59,8 +59,19 @@ impl<S> Runner<S> {
     }
 }
 
-#[async_trait]
 impl<S, R> Run for Runner<S>
+where
+    S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Into<Box<dyn Error + Send + Sync>> + Send,
+    R: http_body::Body<Data = Bytes> + Send + 'static,
+{
+    fn run_within<'a>(&'a self, context: Context, claim: &'a Claim, _: &'a AttemptTimer<'a>) -> Running<'a> {
+        Box::pin(self.run(context, claim))
+    }
+}
+
+impl<S, R> Runner<S>
 where
     S: Service<Request<Full<Bytes>>, Response = Response<R>> + Clone + Send + 'static,
     S::Future: Send,

@@ -130,7 +130,8 @@ impl WebhookDestination {
         time_limit: Duration::from_secs(15),
         at_once: 64,
         max_attempts: u32::MAX,
-        max_age: einmal::defaults::WEBHOOK_MAX_AGE,
+        max_age: None,
+        __private_default_max_age: einmal::defaults::WEBHOOK_MAX_AGE,
         backoff: Backoff { initial: Duration::from_secs(5), factor: 3.0, max: Duration::from_secs(6 * 3600) },
         stalled_after: None,
     };
@@ -339,10 +340,6 @@ impl Destination for WebhookDestination {
 
     fn policy(&self) -> DeliveryPolicy {
         self.policy
-    }
-
-    fn sets_max_age(&self) -> bool {
-        self.policy.max_age != Self::POLICY.max_age
     }
 
     fn max_per_address(&self) -> Option<usize> {

@@ -1,7 +1,7 @@
 //! Tests that a setting for IDs, scope or order is refused if it would be discarded, and accepted otherwise.
 
 use einmal::outbox::Bound;
-use einmal::worker::{Lanes, WorkerConfig};
+use einmal::worker::{DurableRetries, Lanes, WorkerConfig};
 use einmal::{Context, Failure, InvalidSetting, MemoryStore};
 use einmal_http::webhook::{Provider, WebhookReceiver, WebhookReceiverBuilder};
 use einmal_http::{IdempotencyLayer, IdempotencyLayerBuilder};
@@ -89,6 +89,7 @@ async fn receiver_may_not_discard_a_setting_for_the_order() {
         (with(Lanes::default()).ordering_key_at("/a"), None),
         (with(Lanes::Key).ordering_key_at("/a"), None),
         (with(Lanes::None), None),
+        (new().ordering_key_at("/a").ordering_key_at("/a"), None),
         (with(Lanes::Key), Some("lanes")),
         (with(Lanes::None).ordering_key_at("/a"), Some("lanes")),
         (new().ordering_key_at("/a").ordering_key_at("/b"), Some("ordering_key")),
@@ -109,9 +110,18 @@ async fn wait_mode_refuses_durable_retries_even_if_a_later_call_turns_them_off()
     let build = |builder: WebhookReceiverBuilder| refused(builder.build(MemoryStore::default(), nothing));
     let new = || WebhookReceiver::builder(provider(), "events");
     assert_eq!(build(new().durable_retries(None)), None);
-    let with_retries = || new().durable_retries(einmal::worker::DurableRetries::default());
+    let with_retries = || new().durable_retries(DurableRetries::default());
     assert_eq!(build(with_retries()), Some("durable_retries"));
     assert_eq!(build(with_retries().durable_retries(None)), Some("durable_retries"));
+}
+
+#[tokio::test]
+async fn second_durable_retries_may_not_drop_a_field_of_the_first() {
+    let holding = DurableRetries::default().dead_letter_holds_key(true);
+    let builder =
+        WebhookReceiver::builder(provider(), "events").ordering_key_at("/a").durable_retries(holding);
+    let builder = builder.durable_retries(DurableRetries::default());
+    assert!(refused(builder.build_accepting(MemoryStore::default(), nothing)).is_some());
 }
 
 #[tokio::test]

@@ -87,7 +87,7 @@ impl KafkaConfig {
         } else if !limits.is_drain_set && time_limit < max_poll {
             limits.drain = max_poll.saturating_sub(time_limit) / 2;
         }
-        self.check_time_limit(policy.time_limit()).map_err(|error| policy.name_as_set(error))?;
+        self.check_time_limit(policy.time_limit())?;
         Ok(policy)
     }
 }

@@ -139,7 +139,8 @@ async fn messages_without_an_id_follow_the_policy_even_if_their_write_is_repeate
         let _logs = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
         let store = FaultyStore::new(MemoryStore::default());
         store.faults().at(Method::SettleMany, 1, Fault::ErrorAfter);
-        let builder = builder(config(server.address())).identify(Identify::new([]).or(policy));
+        let builder = einmal_mqtt::MqttWorker::builder(config(server.address()).build().unwrap());
+        let builder = builder.identify(Identify::new([]).or(policy));
         let gateway = subscribed(builder.build(store, runs.counter()).unwrap()).await;
         assert_eq!(logs.count(&["MQTT messages have no offset"]), usize::from(policy == Position));
         for (topic, payload) in

@@ -1,7 +1,6 @@
 //! When the subject distinguishes two messages that have the same ID and payload.
 
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
-use einmal::worker::Lanes;
 use einmal::{Context, Failure, FingerprintPolicy, IdSource, Identify, MemoryStore};
 use einmal_nats::NatsWorkerBuilder;
 use einmal_tests::running::{Running, Runs};
@@ -12,7 +11,7 @@ const ORDER: &str = r#"{"id":"42"}"#;
 
 fn worker(nats: &Nats) -> NatsWorkerBuilder {
     let identify = Identify::new([IdSource::json_pointer("/id"), IdSource::header("message-id")]);
-    builder(nats.config().declare()).identify(identify).lanes(Lanes::Partition)
+    builder(nats.config().declare()).identify(identify).strict_partition_order()
 }
 
 /// Processes the stream, and returns the numbers of runs, duplicates and conflicts.

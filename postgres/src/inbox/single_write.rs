@@ -81,7 +81,7 @@ impl<P: TxPool> SingleWriteStore for Inbox<P> {
             ([_], after) => (|sql| &sql.insert_one, after),
             (_, after) => (|sql| &sql.insert_many, after),
         };
-        let limits = TimeLimits::new(&self.store.inner, claim, begin.time_limit);
+        let limits = TimeLimits::new(claim, begin.time_limit);
         let Some((tx, _)) = self.begin_with_locks(statement, params, limits, false).await? else {
             return Ok(None);
         };

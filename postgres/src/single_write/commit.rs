@@ -41,7 +41,7 @@ impl<'a> Next<'a> {
     /// Returns `None` unless `begin` can take over the connection of `tx`, and nobody else needs it.
     fn new(store: &StoreInner, tx: &PostgresTx, begin: Begin<'a>) -> Option<Self> {
         let first = begin.keys.first()?.claim;
-        let limits = TimeLimits::new(store, first, begin.time_limit).with_locks().within(&tx.client.server);
+        let limits = TimeLimits::new(first, begin.time_limit).with_locks().within(&tx.client.server);
         let can_follow = store.has_session_state()
             && begin.after.is_none()
             && tx.client.time_limits == Some(limits)

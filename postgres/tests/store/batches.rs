@@ -60,11 +60,11 @@ async fn lane_commit_marks_only_the_next_handler_as_started() {
     let idempotent = Idempotent::in_tx(
         store.clone(),
         StateProbe(store.clone(), ledger.schema.clone()),
-        ledger.with_manual_clock(settings(1)),
+        ledger.with_manual_clock(settings(1)).inbox_mode(einmal::InboxMode::ClaimFirst),
     );
     run_worker(&idempotent.unwrap(), Lanes::Partition, "a a b c").await;
     for (id, seen) in
-        [("a", "true false false 30s"), ("b", "true true false 30s"), ("c", "true true true 30s")]
+        [("a", "true false false 5min"), ("b", "true true false 5min"), ("c", "true true true 5min")]
     {
         let Phase::Completed(outcome) = store.get(&request(id).key).await.unwrap().unwrap().phase else {
             panic!()

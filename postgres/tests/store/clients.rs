@@ -14,9 +14,9 @@ pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clo
     store: S,
 ) {
     assert_commits_are_atomic(ledger, &store).await;
-    // In a shared transaction, only the writes of the failing message are rolled back.
-    let idempotent =
-        Idempotent::in_tx(store.clone(), ledger.clone(), ledger.with_manual_clock(settings(32))).unwrap();
+    // In a shared transaction, only the writes of the failing message are rolled back. Single writes would set no savepoint.
+    let shared = ledger.with_manual_clock(settings(32)).inbox_mode(einmal::InboxMode::ClaimFirst);
+    let idempotent = Idempotent::in_tx(store.clone(), ledger.clone(), shared).unwrap();
     run_worker(&idempotent, Lanes::None, "a ignores b").await;
     assert_eq!((ledger.commits().await, ledger.runs("a")), (vec!["held".to_owned(), "a b".to_owned()], 1));
     crate::queue::writes::assert_entries_are_stored_only_on_commit(&ledger.schema, &store).await;

@@ -269,7 +269,7 @@ async fn deadlock_victim_runs_again_without_counting_an_attempt() {
 /// A handler that does slow work in the middle of its transaction does so on every run. If that did not count as an
 /// attempt, its external effects would repeat forever.
 #[tokio::test]
-async fn transaction_idle_for_longer_than_the_lease_counts_as_an_attempt() {
+async fn transaction_that_the_server_ends_as_idle_counts_as_an_attempt() {
     struct Idle(Schema);
 
     #[async_trait]
@@ -292,7 +292,7 @@ async fn transaction_idle_for_longer_than_the_lease_counts_as_an_attempt() {
     }
 
     let Some(schema) = schema().await else { return };
-    let store = schema.store().await;
+    let store = PostgresStore::connect(schema.config_with_idle_timeout("1s").build().unwrap()).await.unwrap();
     let policy = Policy::builder().lease(Duration::from_secs(1)).build().unwrap();
     let settings = Settings::new(Scope::new("scope").unwrap()).policy(policy);
     let idempotent = Idempotent::in_tx(store.clone(), Idle(schema.clone()), settings).unwrap();

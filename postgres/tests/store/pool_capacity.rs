@@ -45,7 +45,8 @@ async fn backlog_behind_a_full_pool_is_no_outage_and_obeys_a_pause<D: Driver>() 
     let (starts, issues) =
         (|| slow.starts.load(Ordering::Relaxed), || worker.health().read().reasons.join("; "));
     let scenario = async {
-        until("a backlog", TIMEOUT, || starts() == POOL_SIZE && worker.summary().in_flight == 30).await;
+        until("a backlog", TIMEOUT, || starts() == D::USABLE_CONNECTIONS && worker.summary().in_flight == 30)
+            .await;
         for _ in 0..330 {
             tokio::time::sleep(pool_timeout / 300).await;
             assert!(worker.health().read().ready && !issues().contains("connection"), "{}", issues());
@@ -53,10 +54,10 @@ async fn backlog_behind_a_full_pool_is_no_outage_and_obeys_a_pause<D: Driver>() 
         pause.pause();
         slow.release.cancel();
         until("the pause", TIMEOUT, || {
-            issues().contains("paused") && worker.summary().ran_ok >= POOL_SIZE as u64
+            issues().contains("paused") && worker.summary().ran_ok >= D::USABLE_CONNECTIONS as u64
         })
         .await;
-        assert_eq!(starts(), POOL_SIZE);
+        assert_eq!(starts(), D::USABLE_CONNECTIONS);
         pause.resume();
         until("all jobs", TIMEOUT, || worker.summary().ran_ok == 30).await;
         stop.cancel();

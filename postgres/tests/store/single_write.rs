@@ -256,7 +256,10 @@ async fn frozen_holder_loses_its_lock() {
     let (frozen, (done, finished)) = (book.clone(), tokio::sync::oneshot::channel());
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(frozen.run(frozen.config(), short_lease(), "a freezes"));
+        // It keeps its lock for the longer of the two.
+        let limit = Duration::from_secs(4);
+        let policy = Policy::builder().lease(limit).time_limit(limit).retention(limit * 50).build().unwrap();
+        runtime.block_on(frozen.run(frozen.config(), single_write().policy(policy), "a freezes"));
         drop(frozen);
         done.send(())
     });
@@ -278,7 +281,11 @@ async fn slow_work_before_the_first_statement_may_outlast_the_lease() {
         let Some(book) = Book::create().await else { return };
         let slow = book.until_transactions("coalesce(min(xact_start) < now() - interval '5 s', true)");
         tokio::join!(
-            book.run(book.config().isolation(isolation), short_lease().inbox_mode(mode), ids),
+            book.run(
+                book.ledger.schema.config_with_idle_timeout("4s").isolation(isolation),
+                short_lease().inbox_mode(mode),
+                ids
+            ),
             book.while_waiting(slow)
         );
         assert_eq!([book.runs(), book.booked().await], [ids; 2]);
@@ -293,7 +300,10 @@ async fn slow_work_before_the_first_statement_may_outlast_the_lease() {
 async fn heartbeat_ends_with_the_first_statement() {
     let Some(book) = Book::create().await else { return };
     let ended = book.while_waiting(book.until_transactions("count(*) = 0"));
-    let (store, ()) = tokio::join!(book.run(book.config(), short_lease(), "a idles"), ended);
+    let (store, ()) = tokio::join!(
+        book.run(book.ledger.schema.config_with_idle_timeout("4s"), short_lease(), "a idles"),
+        ended
+    );
     assert_eq!([book.runs(), book.booked().await], ["a idles idles", "a idles"]);
     assert_eq!(store.get(&request("idles").key).await.unwrap().unwrap().counters.failures, 1);
 }

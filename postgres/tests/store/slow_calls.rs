@@ -39,6 +39,7 @@ async fn until_ended(client: &Client) {
 
 async fn idle_timeout_starts_at_the_first_statement_where_the_client_allows_it<D: Driver>() {
     let Some(database) = Database::create().await else { return };
+    database.run("ALTER DATABASE @ SET idle_in_transaction_session_timeout = '1s'").await;
     let (store, client) = (D::open(&database.address).await, database.client().await);
     let held = claim_for(&store, Duration::from_secs(1)).await;
     let mut single = store.begin_for(&held, TIME_LIMIT).await.unwrap();
@@ -64,6 +65,7 @@ async fn idle_timeout_starts_at_the_first_statement_where_the_client_allows_it<D
 #[tokio::test]
 async fn idle_timeout_starts_when_the_handler_takes_the_raw_client() {
     let Some(database) = Database::create().await else { return };
+    database.run("ALTER DATABASE @ SET idle_in_transaction_session_timeout = '1s'").await;
     let (store, client) = (TokioPostgres::open(&database.address).await, database.client().await);
     let tx = store.begin_for(&claim_for(&store, Duration::from_secs(1)).await, TIME_LIMIT).await.unwrap();
     until_idle_for_a_second(&client).await;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use einmal::defaults::LOG_RETENTION;
 use einmal::{DedupStore, DedupStoreExt, Policy};
 use einmal_postgres::{PostgresStore, check};
 
@@ -37,7 +36,7 @@ async fn skip_minutes(minutes: u32) {
 #[tokio::test]
 async fn default_limit_carries_twice_a_thousand_messages_a_second() {
     let Some(schema) = Schema::create().await else { return };
-    let keys = 2000 * LOG_RETENTION.as_secs();
+    let keys = 2000 * einmal::Policy::default().rules().retention.as_secs();
     schema.run(&format!("SELECT setval('@.made', {keys})")).await;
     let store = schema.store().await;
     claim(&store, "single").await;

@@ -10,7 +10,7 @@ use einmal::worker::pull::deliveries_needed;
 
 use super::error::{ErrorKind, SqsError, with_timeout};
 use super::queue::{Attributes, Queue};
-use crate::config::{DEFAULT_RETENTION, MAX_VISIBILITY, SqsConfig};
+use crate::config::{MAX_VISIBILITY, SqsConfig};
 use crate::dead_letter::DeadLetterQueue;
 
 const DEFAULT_VISIBILITY: Duration = Duration::from_secs(30);
@@ -47,8 +47,7 @@ pub async fn check(
     let connected = Finding::passed("connection", format!("SQS in {} responds", config.broker()));
     match with_timeout(config.queue.attributes()).await {
         Ok(attributes) => {
-            let policy = policy.or_retention(DEFAULT_RETENTION);
-            [vec![connected], findings(config, attributes.as_ref(), &policy, dead_letters).await].concat()
+            [vec![connected], findings(config, attributes.as_ref(), policy, dead_letters).await].concat()
         }
         Err(error) => match error.kind {
             ErrorKind::Unavailable => {
@@ -136,7 +135,7 @@ fn permissions(attributes: Option<&Attributes>, sends: bool) -> Finding {
 
 pub(super) fn ordering(config: &SqsConfig, lanes: Lanes) -> Option<Finding> {
     let (found, fix) = match (config.queue.is_fifo(), lanes == Lanes::None) {
-        (true, true) => ("the messages of a FIFO group can run concurrently", "use Lanes::Key"),
+        (true, true) => ("the messages of a FIFO group can run concurrently", "call `order_by_key()`"),
         (false, false) => ("the worker is ordered, but a standard queue is not", "use a FIFO queue"),
         _ => return None,
     };

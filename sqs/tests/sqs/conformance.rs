@@ -17,8 +17,7 @@ impl<const FIFO: bool> Broker for Sqs<FIFO> {
     const TEXT_ONLY: bool = true;
     const BACKLOG: usize = 150;
 
-    async fn create(case: &str) -> Option<Self> {
-        let test = einmal_testkit::conformance::test_name(case);
+    async fn create(test: &str) -> Option<Self> {
         let is_one_group =
             ["source_order", "before_shutdown", "local_buffer"].iter().any(|name| test.contains(name));
         Some(Self { queue: Queue::for_test(test, FIFO).await?, is_one_group })

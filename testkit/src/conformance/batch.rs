@@ -7,8 +7,6 @@ use einmal::{DedupStore, StoreErrorKind};
 use super::Harness;
 use super::fixture::*;
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::batch::*;
 
 /// A batch returns one response per request, in request order. An empty batch returns no responses.
 pub async fn batch_responses_are_in_request_order<H: Harness>(harness: &H) {

@@ -6,8 +6,6 @@ use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
 use super::fixture::*;
 use super::{Bounds, Harness};
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::bounds::*;
 
 async fn assert_full<H: Harness>(test: &Fixture<'_, H>, scope: &str, id: &str, limit: usize) {
     let error = test.store.claim(test.request_in(scope, id)).await.unwrap_err();

@@ -6,8 +6,6 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, Counters, Refusal, Stage, Standin
 use super::Harness;
 use super::fixture::*;
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::claim::*;
 
 /// An unknown key is acquired for its first attempt.
 pub async fn absent_key_is_acquired<H: Harness>(harness: &H) {

@@ -6,8 +6,6 @@ use einmal::{DedupStore, StoredResult};
 
 use super::Harness;
 use super::fixture::*;
-#[doc(hidden)]
-pub use crate::released_names::complete::*;
 
 /// A duplicate gets the exact bytes of the result, and the number of the attempt that produced it.
 pub async fn completed_key_replays_its_result<H: Harness>(harness: &H) {

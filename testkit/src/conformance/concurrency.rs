@@ -11,8 +11,6 @@ use tokio::sync::Barrier;
 use super::Harness;
 use super::fixture::*;
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::concurrency::*;
 
 const TASKS: usize = 16;
 const IDS: usize = 32;

@@ -5,8 +5,6 @@ use einmal::claim::{Counters, Refusal, Stage, Standing, Transition};
 
 use super::Harness;
 use super::fixture::*;
-#[doc(hidden)]
-pub use crate::released_names::dead_letter::*;
 
 /// A permanently failed operation returns `Failed` only after its dead letter is published. Until then, a duplicate
 /// either gets `InProgress` or acquires the key in order to publish the dead letter.

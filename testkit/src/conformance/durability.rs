@@ -9,8 +9,6 @@ use futures_util::future::poll_immediate;
 use super::Harness;
 use super::fixture::*;
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::durability::*;
 
 /// Every acknowledged write survives a crash, including outcomes, counters, backoffs and pending dead letters.
 pub async fn acknowledged_writes_survive_a_crash<H: Harness>(harness: &H) {
@@ -110,6 +108,8 @@ pub async fn outcomes_survive_a_restart_and_still_expire<H: Harness>(harness: &H
     let test = Fixture::open(harness).await;
     test.run_to_completion("m", "r").await;
     test.advance(test.rules.retention / 2).await;
+    // A running program purges regularly, which lets an idle embedded store tell that time from downtime.
+    assert_eq!(test.store.purge_expired(10).await.unwrap().removed, 0);
     let Some(test) = test.reopen().await else { return not_applicable() };
     assert_eq!(expect_completed(test.claim("m").await).result.bytes().unwrap(), "r");
     test.advance(test.rules.retention / 2).await;

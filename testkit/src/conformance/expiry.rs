@@ -8,8 +8,6 @@ use einmal::claim::{Counters, ForceAnswer, ForgetAnswer, Refusal, Stage, Standin
 use super::Harness;
 use super::fixture::*;
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::expiry::*;
 
 /// A record reads as absent from the moment that it expires, even before it is purged.
 pub async fn expired_record_is_absent_before_purge<H: Harness>(harness: &H) {

@@ -5,8 +5,6 @@ use einmal::{FailReason, MAX_REASON_LEN};
 
 use super::Harness;
 use super::fixture::*;
-#[doc(hidden)]
-pub use crate::released_names::fail::*;
 
 /// Fails `id` the given number of times, waiting for each backoff, and returns the claim for the next attempt.
 pub(super) async fn fail_times<H: Harness>(test: &Fixture<'_, H>, id: &str, times: u32) -> Claim {

@@ -5,8 +5,6 @@ use einmal::claim::{Claim, Counters, Stage, Standing, Transition};
 
 use super::Harness;
 use super::fixture::*;
-#[doc(hidden)]
-pub use crate::released_names::interruption::*;
 
 /// A lease that expires before the handler has started does not count as an attempt, however often that happens.
 pub async fn lease_expiry_before_start_is_not_counted<H: Harness>(harness: &H) {

@@ -5,8 +5,6 @@ use einmal::{DedupKey, DedupStore, MAX_LEN, MAX_PREFIX_LEN, MessageId, Scope};
 
 use super::Harness;
 use super::fixture::*;
-#[doc(hidden)]
-pub use crate::released_names::isolation::*;
 
 /// The same ID in two scopes is two operations, which are claimed, completed, forgotten and forced independently.
 pub async fn scopes_are_isolated<H: Harness>(harness: &H) {

@@ -10,8 +10,7 @@ use super::erased::ErasedHarness;
 /// A test case for the stores that the harness `H` opens.
 #[derive(Debug)]
 pub struct Case<H> {
-    /// The case's name, which is stable across versions. [`test_name`](super::test_name) returns the name of its
-    /// function.
+    /// The name of the case's function, and of its generated test.
     pub name: &'static str,
     /// Runs the case, and panics if the store violates the contract.
     pub run: fn(Arc<H>) -> LocalBoxFuture<'static, ()>,
@@ -170,7 +169,7 @@ macro_rules! conformance {
 macro_rules! listed {
     ([] $($group:ident::$case:ident $([$($need:ident)+])?,)*) => {
         vec![$(Case {
-            name: super::case_name(stringify!($case)),
+            name: stringify!($case),
             run: |harness: Arc<H>| ErasedHarness::new(harness).run(|harness| Box::pin(super::$group::$case(harness))),
         }),*]
     };

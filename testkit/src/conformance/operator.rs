@@ -5,8 +5,6 @@ use einmal::claim::{Claim, ClaimAnswer, Counters, ForceAnswer, ForgetAnswer, Ref
 
 use super::Harness;
 use super::fixture::*;
-#[doc(hidden)]
-pub use crate::released_names::operator::*;
 
 async fn forget<H: Harness>(test: &Fixture<'_, H>, id: &str) -> ForgetAnswer {
     test.store.forget(&key("scope", id)).await.unwrap()

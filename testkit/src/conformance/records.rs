@@ -13,8 +13,6 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope, StoreErrorKind, StoredResul
 use super::Harness;
 use super::fixture::*;
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::records::*;
 
 async fn open_if_listing_is_supported<H: Harness>(harness: &H) -> Option<Fixture<'_, H>> {
     let test = Fixture::open(harness).await;

@@ -4,8 +4,6 @@ use einmal::claim::{Counters, Refusal, Stage, Transition};
 
 use super::Harness;
 use super::fixture::*;
-#[doc(hidden)]
-pub use crate::released_names::release::*;
 
 /// A released key can be claimed immediately. No attempt is counted, even if the handler had started.
 pub async fn release_does_not_count_as_an_attempt<H: Harness>(harness: &H) {

@@ -4,8 +4,6 @@ use einmal::claim::{Refusal, Standing, Transition};
 
 use super::Harness;
 use super::fixture::*;
-#[doc(hidden)]
-pub use crate::released_names::renew::*;
 
 /// A handler that runs for several lease periods keeps its key as long as it renews.
 pub async fn renewed_claim_stays_live<H: Harness>(harness: &H) {

@@ -9,8 +9,6 @@ use einmal::worker::{Lanes, Summary};
 
 use super::fixture::{Fixture, SECOND, finished_count, message, until};
 use super::{Broker, Message};
-#[doc(hidden)]
-pub use crate::released_names::sources::*;
 
 const ALL_LANE_MODES: [Lanes; 3] = [Lanes::Partition, Lanes::Key, Lanes::None];
 const ORDERED_AND_UNORDERED: [Lanes; 2] = [Lanes::Partition, Lanes::None];

@@ -86,6 +86,8 @@ impl<B: Broker> Fixture<B> {
             scripted_handler(context, unblock_stuck.clone())
         };
         let builder = self.broker.builder().scope(Scope::new(SCOPE).unwrap()).worker(self.config);
+        // The cases count deliveries, so a failing message must stay at the broker, and must delay no other lane.
+        let builder = builder.lanes(self.config.lanes).durable_retries(None).circuit_breaker(None);
         let worker = builder.policy(self.policy.build().unwrap()).build(self.store.clone(), handler).unwrap();
         let shutdown = CancellationToken::new();
         let summary = || B::summary(&worker);

@@ -2,7 +2,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use einmal_testkit::conformance::{cases, test_name};
+use einmal_testkit::conformance::cases;
 use einmal_testkit::mutants::DiskHarness;
 
 /// The contract cites cases in square brackets.
@@ -20,16 +20,8 @@ fn every_case_named_in_the_contract_exists() {
     // A list of cases is in escaped brackets. Other brackets are links.
     let lists = contract.split("\\[").skip(1).filter_map(|rest| rest.split_once("\\]"));
     let named = lists.flat_map(|(list, _)| list.split('`').skip(1).step_by(2));
-    let named: BTreeSet<&str> = named.map(test_name).collect();
-    let suite: BTreeSet<&str> = cases::<DiskHarness>().iter().map(|case| test_name(case.name)).collect();
+    let named: BTreeSet<&str> = named.collect();
+    let suite: BTreeSet<&str> = cases::<DiskHarness>().iter().map(|case| case.name).collect();
     assert!(named.len() > 15, "{named:?}");
     assert_eq!(named.difference(&suite).collect::<Vec<_>>(), Vec::<&&str>::new());
-}
-
-/// Users select and skip cases by name, so a case keeps its name when its function is renamed.
-#[test]
-fn renamed_case_keeps_its_released_name() {
-    let released = "scenario_29_every_record_ends";
-    assert!(cases::<DiskHarness>().iter().any(|case| case.name == released));
-    assert_eq!(test_name(released), "records_expire_in_every_state");
 }

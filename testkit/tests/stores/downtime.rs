@@ -55,7 +55,6 @@ async fn retention_counts_running_time<E: Engine>(format: StoreFormat) {
         EmbeddedStore::open(config.clone()).await.unwrap()
     };
     let store = EmbeddedStore::open(config.clone()).await.unwrap();
-    store.local_state().unwrap().ignore_downtime();
     complete(&store, "first", DAY).await;
     let _ = claim(&store, "interrupted", DAY).await;
 
@@ -148,7 +147,6 @@ async fn ignored_downtime_survives_a_conversion_until_the_user_counts_it() {
     {
         let config = config.build().unwrap();
         let store = SledStore::open(config.clone()).await.unwrap();
-        store.local_state().unwrap().ignore_downtime();
         assert_eq!(remembers(&store, "a").await, is_remembered);
         store.close().await.unwrap();
         SledStore::convert(&config).unwrap();

@@ -23,6 +23,7 @@ mod formats;
 mod long_running;
 mod mutants;
 mod released_capacity;
+mod retention;
 mod sled_clock;
 mod step_databases;
 mod step_mutants;

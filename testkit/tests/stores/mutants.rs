@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use einmal_testkit::conformance::{Bounds, Harness, cases, failing, test_name};
+use einmal_testkit::conformance::{Bounds, Harness, cases, failing};
 use einmal_testkit::mutants::{Breach, Disk, DiskHarness};
 
 fn all_cases() -> BTreeSet<&'static str> {
-    cases::<DiskHarness>().iter().map(|case| test_name(case.name)).collect()
+    cases::<DiskHarness>().iter().map(|case| case.name).collect()
 }
 
 fn exactly(listed: &[&'static str]) -> BTreeSet<&'static str> {
@@ -25,7 +25,7 @@ fn all_but(listed: &[&'static str]) -> BTreeSet<&'static str> {
 
 /// Runs the suite, and returns the message of each failure by test name.
 fn failures<H: Harness>(new_harness: impl Fn() -> H) -> BTreeMap<&'static str, String> {
-    failing(new_harness).into_iter().map(|(case, message)| (test_name(case), message)).collect()
+    failing(new_harness).into_iter().collect()
 }
 
 /// Asserts that a store with the bug `breach` fails exactly the expected cases.

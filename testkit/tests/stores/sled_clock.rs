@@ -21,9 +21,9 @@ fn today(later: Duration) -> Timestamp {
     START.after(later)
 }
 
-/// Returns the default rules: a lease of 30 s, a retention of 24 h, and backoffs of up to 5 min.
+/// Returns rules with a lease of 30 s, a retention of 24 h, and backoffs of up to 5 min.
 fn rules() -> Rules {
-    Policy::default().rules()
+    Rules { retention: Duration::from_hours(24), ..Policy::default().rules() }
 }
 
 fn key(id: &str) -> DedupKey {
@@ -37,11 +37,12 @@ struct Device {
 }
 
 impl Device {
-    /// Opens the store with the wall clock set to `wall` and a fresh monotonic clock.
+    /// Opens the store with the wall clock set to `wall` and a fresh monotonic clock. Downtime counts, so that the
+    /// wall clock matters.
     async fn boot(path: &Path, wall: Timestamp) -> Self {
         let clock = ManualClock::new();
         clock.set_wall(wall);
-        let config = SledConfig::builder(path).clock(clock.shared()).build().unwrap();
+        let config = SledConfig::builder(path).clock(clock.shared()).count_downtime(true).build().unwrap();
         Self { clock, store: SledStore::open(config).await.unwrap() }
     }
 

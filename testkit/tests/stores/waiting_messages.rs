@@ -107,9 +107,6 @@ async fn waiting_messages_survive_export_and_import() {
 
 #[cfg(unix)]
 mod socket {
-    use std::io::{Read, Write};
-    use std::os::unix::net::UnixListener;
-
     use einmal::store::embedded::SocketStore;
 
     use super::*;
@@ -126,20 +123,5 @@ mod socket {
         assert_eq!(queue.blocked_keys(&name(), None, 9).await.unwrap().orders, [0, u64::MAX]);
         assert_eq!(queue.wake(&name(), Wake::Keys(vec![u64::MAX])).await.unwrap(), 1);
         assert_eq!(run_next(&store).await.unwrap().body, "2");
-    }
-
-    #[tokio::test]
-    async fn worker_of_an_earlier_version_has_no_in_order_calls() {
-        let directory = TempDir::new().unwrap();
-        let listener = UnixListener::bind(directory.path().join("einmal.sock")).unwrap();
-        // The worker completes the handshake, and closes the connection at the request that it does not know.
-        let worker = std::thread::spawn(move || {
-            let mut stream = listener.accept().unwrap().0;
-            stream.write_all(b"\0\0\0\x07einmal\x01\0\0\0\x07\0\x04sled\x40").unwrap();
-            stream.read_exact(&mut [0; 16]).unwrap();
-        });
-        let client = SocketStore::connect(directory.path()).await.unwrap().unwrap();
-        assert!(client.queue().unwrap().in_order().is_none());
-        worker.join().unwrap();
     }
 }

@@ -391,7 +391,7 @@ async fn isolated_run_does_not_stop_the_process_while_the_pool_is_full() {
     for lanes in [Lanes::Partition, Lanes::None] {
         let (rig, journal) = (controlled::Rig::default(), Journal::default());
         let database = database::Database::new(rig.clock.shared(), rig.store());
-        let store = database.connect(Arc::new(database::Direct)).with_pool(1, false);
+        let store = database.connect(Arc::new(database::Direct)).with_pool(1);
         interrupt(&store, &rig.clock, "poison", 2).await;
         let busy = store.tx_capacity().unwrap().acquire_for_route().await.unwrap();
         let handler = late_tx::LateTx::new(&store, &journal, true);

@@ -241,6 +241,24 @@ async fn convert_and_check<E: Engine>(release: Release, name: &str) {
     check_store::<E>(&released, config.path()).await;
 }
 
+#[tokio::test]
+async fn store_that_opens_with_the_defaults_retains_every_outcome_at_least_as_long() {
+    for (release, name) in
+        [(Release::V0_1_0, "sled"), (Release::V0_1_10, "sled"), (Release::V0_1_10, "sled-original")]
+    {
+        let released = ReleasedStore::unpack(release, name);
+        let store =
+            EmbeddedStore::<Sled>::open(EmbeddedConfig::new(released.path("store")).unwrap()).await.unwrap();
+        let records = released.records.iter().filter_map(|(key, record)| Some((key, record.as_ref()?)));
+        for (key, record) in
+            records.filter(|(_, record)| matches!(record.phase, einmal::claim::Phase::Completed(_)))
+        {
+            let found = einmal::DedupStore::get(&store, key).await.unwrap().unwrap();
+            assert!(found.phase == record.phase && found.expires_at >= record.expires_at, "{key}");
+        }
+    }
+}
+
 fn assert_intact<E: Engine>(config: &EmbeddedConfig<E>, format: StoreFormat) {
     let verified = EmbeddedStore::verify(config).unwrap();
     assert_eq!((verified.format, verified.findings), (Some(format), vec![]));
@@ -276,7 +294,9 @@ async fn import_and_check<E: Engine>(release: Release) {
 }
 
 async fn check_store<E: Engine>(released: &ReleasedStore, path: &Path) {
-    let open = async || EmbeddedStore::<E>::open(EmbeddedConfig::new(path).unwrap()).await.unwrap();
+    // By default, the time since the release would extend each record, so that they could not be compared.
+    let config = EmbeddedConfig::builder(path).count_downtime(true).build().unwrap();
+    let open = async || EmbeddedStore::<E>::open(config.clone()).await.unwrap();
     let store = open().await;
     check_all_records(&store, released, ClaimOwners::Dead).await;
 

@@ -105,7 +105,7 @@ pub fn today() -> Actor {
 impl Destination for Effects {
     /// Raises the age limit, because the stored messages get older with every day that passes after the release.
     fn policy(&self) -> DeliveryPolicy {
-        DeliveryPolicy { max_age: service::TEN_YEARS, stalled_after: None, ..DeliveryPolicy::default() }
+        DeliveryPolicy { max_age: Some(service::TEN_YEARS), stalled_after: None, ..DeliveryPolicy::default() }
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {

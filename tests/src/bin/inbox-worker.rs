@@ -86,6 +86,8 @@ impl LedgerHandler {
             .lease(self.config.lease)
             .max_crashes(max_crashes)
             .max_attempts(1000)
+            // A frozen worker holds its locks for this long.
+            .time_limit(Duration::from_secs(15))
             .backoff(Backoff { initial: Duration::from_millis(10), ..Backoff::default() })
             .batch(100, Duration::from_millis(50))
             // A larger transaction would often exceed its time limit, which suspends single writes.
@@ -95,7 +97,8 @@ impl LedgerHandler {
             Source::Kafka { .. } | Source::RabbitMq { .. } => Lanes::Partition,
             Source::Nats { .. } | Source::Sqs { .. } => Lanes::Key,
         };
-        let builder = builder.lanes(lanes);
+        // Failed messages stay at the broker. `chaos service` tests durable retries.
+        let builder = builder.lanes(lanes).durable_retries(None).circuit_breaker(None);
         let builder =
             builder.scope(Scope::new(scope.as_str())?).policy(policy.build()?).inbox_mode(match mode {
                 Mode::ClaimFirst => InboxMode::ClaimFirst,

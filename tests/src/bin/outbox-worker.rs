@@ -16,7 +16,6 @@ use async_trait::async_trait;
 use clap::{Args, Parser, ValueEnum};
 use einmal::outbox::{Message, Outbox};
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
-use einmal::worker::{Lanes, WorkerConfig};
 use einmal::{
     Answers, Backoff, BatchTxHandler, Context, DedupStore, Failure, FjallConfig, FjallStore, FjallTx, Policy,
     Reply, Scope, TxHandler,
@@ -88,7 +87,7 @@ async fn main() -> Result<()> {
         Task::Second(chain) => {
             let store = FjallStore::open(FjallConfig::new(&chain.folder)?).await?;
             let worker = AmqpWorker::builder(AmqpConfig::builder(&chain.amqp, &chain.queue).build()?)
-                .worker(WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() })
+                .strict_partition_order()
                 .policy(policy()?)
                 .outbox(Outbox::new(["next"]))
                 .dead_letters(None)

@@ -55,13 +55,16 @@ async fn main() -> Result<()> {
         let _ = tokio::io::stdin().read(&mut [0]).await;
         stop.cancel();
     });
-    let policy = Policy::builder().lease(LEASE).build()?;
+    // A frozen worker holds its locks for this time limit.
+    let policy = Policy::builder().lease(LEASE).time_limit(std::time::Duration::from_secs(15)).build()?;
     let limits = Limits { handlers: 16, ..Limits::default() };
     let worker = WorkerConfig { lanes: Lanes::None, limits, ..WorkerConfig::default() };
     match source.split_once('#').filter(|(address, _)| address.starts_with("amqp")) {
         Some((address, queue)) => {
             let config = AmqpConfig::builder(address, queue).build()?;
             let builder = AmqpWorker::builder(config).policy(policy).worker(worker).dead_letters(None);
+            let builder =
+                builder.inbox_mode(einmal::InboxMode::ClaimFirst).durable_retries(None).circuit_breaker(None);
             let worker = match effect.as_str() {
                 "inbox" => builder.build_in_tx(store, handler)?,
                 _ => builder.build(store, handler)?,
@@ -79,6 +82,8 @@ async fn main() -> Result<()> {
             let config =
                 KafkaConfig::builder(client).topics([topic]).drain(Duration::from_secs(2)).build()?;
             let builder = KafkaWorker::builder(config).policy(policy).worker(worker).dead_letters(None);
+            let builder =
+                builder.inbox_mode(einmal::InboxMode::ClaimFirst).durable_retries(None).circuit_breaker(None);
             let worker = match effect.as_str() {
                 "inbox" => builder.build_in_tx(store, handler)?,
                 _ => builder.build(store, handler)?,

@@ -266,19 +266,15 @@ pub struct Client {
 
 impl Client {
     /// Takes the transactions from a user's pool of this size.
-    pub fn with_pool(self, size: usize, reserves: bool) -> Self {
-        if reserves {
-            self.local.reserve_connections();
-        }
-        let capacity = TxCapacity::new(PoolSize::Shared(size), Duration::from_secs(10), self.local.clone());
+    pub fn with_pool(self, size: usize) -> Self {
+        let capacity = TxCapacity::new(PoolSize::Shared(size), Duration::from_secs(10));
         Self { capacity: Some(capacity), ..self }
     }
 
     /// Gives it a pool that only handlers use, as the built-in client has.
     #[must_use]
     pub fn with_own_pool(self, size: usize) -> Self {
-        let capacity =
-            TxCapacity::new(PoolSize::Dedicated(size), Duration::from_secs(10), self.local.clone());
+        let capacity = TxCapacity::new(PoolSize::Dedicated(size), Duration::from_secs(10));
         Self { capacity: Some(capacity), ..self }
     }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use einmal::worker::{Lanes, PauseSwitch};
+use einmal::worker::PauseSwitch;
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
 use einmal_services::proxy::{Action, Direction, Hook, Proxy};
@@ -175,7 +175,7 @@ impl Setup {
                 Ok::<_, Failure>(())
             }
         };
-        let builder = self.queue.worker(config).unwrap().lanes(Lanes::Partition).policy(policy);
+        let builder = self.queue.worker(config).unwrap().strict_partition_order().policy(policy);
         let builder = builder.pause_switch(self.pause.clone());
         let running = Running::start(builder.build(MemoryStore::default(), handler).unwrap());
         running.until("the subscription", || Ok(running.worker().health().read().ready)).await.unwrap();

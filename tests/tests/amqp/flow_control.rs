@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use einmal::operator::{Operator, Report};
-use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch};
+use einmal::worker::{CircuitBreaker, PauseSwitch};
 use einmal::{Context, Failure, MemoryStore, Policy};
 use einmal_amqp::Queues;
 use einmal_tests::amqp::{Queue, properties};
@@ -26,7 +26,7 @@ async fn long_pause_returns_deliveries_once_and_before_the_consumer_timeout() {
     let (runs, switch) = (Runs::default(), PauseSwitch::default());
     let policy = Policy::builder().time_limit(Duration::from_secs(2)).build().unwrap();
     let builder = queue.worker(queue.config().consumer_timeout(Duration::from_secs(4))).unwrap();
-    let builder = builder.policy(policy).lanes(Lanes::Partition).pause_switch(switch.clone());
+    let builder = builder.policy(policy).strict_partition_order().pause_switch(switch.clone());
     let store = MemoryStore::default();
     let running = Running::start(builder.build(store.clone(), runs.counter()).unwrap());
     queue.until_has_consumer().await.unwrap();

@@ -167,13 +167,14 @@ async fn ordered_jobs_do_not_linger_for_a_batch_that_cannot_grow() {
 }
 
 #[tokio::test]
-async fn older_defaults_and_embedded_transactions_keep_their_limits_and_warn() {
+async fn limit_that_is_set_and_an_embedded_transaction_cap_a_batch_and_warn() {
     async fn write(_: Vec<Bytes>, _: &mut SledTx) {}
     let consumer = |jobs: Jobs| Consumer::jobs(&jobs).policy(policy(SIZE));
     let (memory, (logs, _guard)) = (MemoryStore::default(), capture());
     let (jobs, note) = (jobs_with(&memory, &[]).await, handler(note).with_state(Sizes::default()));
-    Service::new(memory).consume(consumer(jobs), note).run_until(async {}).await.unwrap();
-    assert_eq!(logs.count(&["`limits.deliveries` is 1024: raise"]), 1);
+    let limited = consumer(jobs).limits(einmal::worker::Limits { deliveries: 1000, ..Default::default() });
+    Service::builder(memory).consume(limited, note).run_until(async {}).await.unwrap();
+    assert_eq!(logs.count(&["`limits.deliveries` is 1000: raise"]), 1);
 
     let folder = tempfile::tempdir().unwrap();
     let sled = store::sled(&folder).await.unwrap();

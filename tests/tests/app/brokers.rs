@@ -51,7 +51,7 @@ pub(crate) async fn first_run<K: Source>(consumer: Consumer<K>, broker: impl Des
         }
         Ok::<_, Failure>(())
     };
-    let service = Service::new(store.clone())
+    let service = Service::builder(store.clone())
         .consume(jobs_with(&store, &["produce"]).await, Plain(produce))
         .destination("broker", broker)
         .consume(consumer.id_at("/id"), Plain(forward))
@@ -110,18 +110,15 @@ async fn first_run_on_a_declared_queue_stores_its_dead_letter_and_logs_no_other_
 }
 
 #[tokio::test]
-async fn scope_that_is_shared_through_configure_is_reported() {
+async fn scope_that_is_shared_through_configure_is_refused() {
     let Some(url) = address_or_skip(Server::RabbitMq, "scope_that_is_shared") else { return };
-    let (ops, address) = crate::common::listener();
     let consumer = || {
         let consumer = RabbitMq::new(&url).queue(unique_name()).declare();
         consumer.configure(|builder| builder.scope(einmal::Scope::new("ledger").unwrap()))
     };
-    let service = Service::new(einmal::MemoryStore::default())
+    let service = Service::builder(einmal::MemoryStore::default())
         .consume(consumer(), einmal_app::handler(|| async {}))
         .consume(consumer(), Plain(forward));
-    let running = Running::start(service.serve_ops(ops));
-    let (_, text) = crate::common::get(address, "/ready").await;
+    let text = format!("{:#}", service.run_until(async {}).await.unwrap_err());
     assert!(text.contains("share the scope"), "{text}");
-    running.stop().await.unwrap();
 }

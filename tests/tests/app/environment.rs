@@ -58,7 +58,8 @@ async fn token_file_reaches_consumers_and_destinations() {
     // Only a client that was given the token provider objects to another mechanism.
     let variables = [("KAFKA_BROKERS", ","), TOKEN, ("KAFKA_SECURITY_PROTOCOL", "SASL_PLAINTEXT")];
     let kafka = Kafka::from_vars(variables).unwrap().set("sasl.mechanism", "PLAIN");
-    let service = Service::new(MemoryStore::default()).consume(kafka.topic("t").group("g"), Plain(forward));
+    let service =
+        Service::builder(MemoryStore::default()).consume(kafka.topic("t").group("g"), Plain(forward));
     for error in
         [kafka.destination("t").unwrap_err().to_string(), format!("{:?}", service.run().await.unwrap_err())]
     {

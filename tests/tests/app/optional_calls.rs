@@ -37,7 +37,8 @@ async fn publish(kafka: &Kafka, topic: &str) -> Running {
         Ok::<_, Failure>(())
     };
     let store = MemoryStore::default();
-    let service = Service::new(store.clone()).consume(jobs_with(&store, &["produce"]).await, Plain(produce));
+    let service =
+        Service::builder(store.clone()).consume(jobs_with(&store, &["produce"]).await, Plain(produce));
     Running::start(service.destination("payments", kafka.destination(topic).unwrap()))
 }
 

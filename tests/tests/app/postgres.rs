@@ -33,7 +33,7 @@ async fn inbox_migrates_if_the_role_may_and_otherwise_needs_an_existing_schema()
         run(&owner, format!("GRANT {privileges} ON {objects} einmal TO \"{role}\"")).await;
     }
     let (inbox, sent) = (store::inbox(limited).await.unwrap(), Collect::default());
-    let service = Service::new(inbox.clone()).consume(jobs_with(&inbox, &["a"]).await, Plain(forward));
+    let service = Service::builder(inbox.clone()).consume(jobs_with(&inbox, &["a"]).await, Plain(forward));
     let running = Running::start(service.destination("out", sent.clone()));
     until("the message", || sent.messages().len() == 1).await;
     running.stop().await.unwrap();
@@ -92,7 +92,7 @@ async fn service_stores_no_claim_for_a_new_message_unless_it_is_set_to_claim_fir
         queue.declare_queues(Some(&amqp::DeadLetterQueue::default())).await.unwrap();
         let consumer =
             mode.into_iter().fold(rabbitmq.queue(&name), |consumer, mode| consumer.inbox_mode(mode));
-        let service = Service::new(store.clone())
+        let service = Service::builder(store.clone())
             .consume(jobs_with(&store, &["a"]).await, Plain(produce))
             .destination("broker", rabbitmq.destination(&name).unwrap())
             .consume(consumer, handler(report).with_state(store))

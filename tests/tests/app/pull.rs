@@ -82,8 +82,9 @@ async fn consume_twice<B: Broker, S: DedupStore + Clone>(
     handler: impl IntoHandler<S>,
 ) -> Running {
     let queue = broker.queue_with("", (0..IDS).chain(0..IDS)).await;
-    let running =
-        Running::start(Service::new(store).consume(change(broker.consumer(&queue).id_at("/id")), handler));
+    let running = Running::start(
+        Service::builder(store).consume(change(broker.consumer(&queue).id_at("/id")), handler),
+    );
     broker.until_empty(&queue).await;
     running
 }
@@ -102,7 +103,7 @@ async fn extractors_on_redis_run_once_with_the_brokers_retention<B: Broker>(brok
     server.start().unwrap();
     let store = store::redis(server.address()).await.unwrap();
     let own = Policy::builder().retention(Duration::from_hours(48)).build().unwrap();
-    for (scope, policy, days) in [("default", Policy::default(), B::RETENTION_DAYS), ("own", own, 2)] {
+    for (scope, policy, days) in [("default", Policy::default(), 8), ("own", own, 2)] {
         let seen = Seen::default();
         let note = handler(note).with_state(seen.clone());
         let running =
@@ -157,7 +158,12 @@ async fn postgres_transactions_write_each_row_once(broker: &impl Broker) {
     let sql = format!("INSERT INTO {schema}.ledger VALUES ($1, $2)");
     let (native, pooled) = (handler(native).with_state(sql.clone()), handler(pooled).with_state(sql));
     let inbox = Inbox::new(store.clone(), pool.clone()).await.unwrap();
-    consume_twice(broker, store, |consumer| consumer.concurrency(4), native).await.stop().await.unwrap();
+    // The queue must not be empty before the failing message has succeeded.
+    consume_twice(broker, store, |consumer| consumer.concurrency(4).durable_retries(None), native)
+        .await
+        .stop()
+        .await
+        .unwrap();
     consume_twice(broker, inbox, |consumer| consumer.concurrency(4).scope("sqlx"), pooled)
         .await
         .stop()
@@ -176,7 +182,7 @@ async fn retry_holds_back_the_later_messages_of_its_lane<B: Broker>(broker: &B) 
         Ok(())
     }
     let (queue, seen) = (broker.queue_with(B::ORDERED, 0..IDS).await, Seen::default());
-    let service = Service::new(MemoryStore::default())
+    let service = Service::builder(MemoryStore::default())
         .consume(broker.consumer(&queue).id_at("/id"), handler(flaky).with_state(seen.clone()));
     let running = Running::start(service);
     broker.until_empty(&queue).await;
@@ -186,7 +192,7 @@ async fn retry_holds_back_the_later_messages_of_its_lane<B: Broker>(broker: &B) 
 
 async fn missing_queue_fails_only_readiness_until_it_exists(broker: &impl Broker) {
     let ((ops, address), queue) = (listener(), unique_name());
-    let service = Service::new(MemoryStore::default())
+    let service = Service::builder(MemoryStore::default())
         .consume(broker.consumer(&queue), handler(note).with_state(Seen::default()));
     let running = Running::start(service.serve_ops(ops));
     until_async("the fix", TIMEOUT, async || get(address, "/ready").await.1.contains("create")).await;
@@ -204,7 +210,7 @@ async fn paused_consumer_shows_its_lag_and_resumes_at_its_rate_limit(broker: &im
     operator.pause(&scope, &actor).await.unwrap();
     let queue = broker.queue_with("", 0..20).await;
     let consumer = broker.consumer(&queue).id_at("/id").rate_limit(RateLimit::per_minute(1).burst(3));
-    let service = Service::new(store).consume(consumer, handler(note).with_state(seen.clone()));
+    let service = Service::builder(store).consume(consumer, handler(note).with_state(seen.clone()));
     let running = Running::start(service.serve_ops(ops).admin("shop", |admin| admin.token(TOKEN)));
     let login = format!("Authorization: Bearer {TOKEN}\r\n");
     until_async("the lag", TIMEOUT, async || {

@@ -101,3 +101,12 @@ async fn exact_route_wins_and_then_the_first_pattern() {
         assert_eq!(test.process(&delivery(key, "", &[("einmal-routing-key", key)])).await, expected);
     }
 }
+
+#[tokio::test]
+async fn second_ordering_header_is_refused() {
+    let address = format!("amqp://127.0.0.1:{}", einmal_services::free_port().unwrap());
+    let consumer = RabbitMq::new(address).queue("orders").order_by_header("account").order_by_header("order");
+    let service = Service::builder(einmal::MemoryStore::default()).consume(consumer, handler(|| async {}));
+    let error = format!("{:#}", service.run_until(async {}).await.unwrap_err());
+    assert!(error.contains("order_by_header is called for several headers"), "{error}");
+}

@@ -9,7 +9,7 @@ use crate::common::{Collect, forward};
 
 #[tokio::test]
 async fn invalid_setting_is_named_with_its_part_before_anything_starts() {
-    let service = || Service::new(MemoryStore::default());
+    let service = || Service::builder(MemoryStore::default());
     let topic = |name: &str| Kafka::new("127.0.0.1:1").topic(name);
     let consume = |consumer: Consumer<_>| {
         service().task("early", async |_| panic!("a part has started")).consume(consumer, Plain(forward))

@@ -36,11 +36,3 @@ fn http_guides_show_the_tested_scope_function() {
         assert!(page.contains(function), "{guide}.md lacks:\n{function}");
     }
 }
-
-#[test]
-fn edge_guide_shows_the_tested_wrapper_for_a_device() {
-    let source = code("tests/essentials/idempotent_call/device.rs");
-    let listing = source.replace(", clock: &super::ManualClock", "").replace(".clock(clock.shared())", "");
-    let page = read(&root().join("docs/guides/edge.md"));
-    assert!(page.contains(&format!("{listing}```")), "edge.md lacks:\n{listing}");
-}

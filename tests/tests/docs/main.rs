@@ -121,9 +121,7 @@ fn guides_need_only_einmal_app() {
         let is_guide = page.parent().unwrap().ends_with("guides")
             || ["README.md", "tutorial.md", "your-job.md"].iter().any(|name| page.ends_with(name));
         for line in read(&page).lines() {
-            if line.contains("einmal_app::einmal")
-                || is_guide && (names_other_crate(line) || line.contains("Service::new("))
-            {
+            if line.contains("einmal_app::einmal") || is_guide && names_other_crate(line) {
                 found.push(format!("{}: {line}", page.display()));
             }
         }

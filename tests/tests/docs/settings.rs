@@ -4,12 +4,11 @@
 mod page;
 mod values;
 
-use einmal::defaults::Defaults;
+use einmal::defaults::RETRY_DEADLINE;
 use einmal::outbox::Outbox;
 use einmal::relay::{DeliveryPolicy, Destination};
-use einmal::store::embedded::StoreFormat;
 use einmal::worker::{CircuitBreaker, DurableRetries};
-use einmal::{FjallConfig, MemoryStore, Mode, Policy, SledConfig};
+use einmal::{FjallConfig, InboxMode, MemoryStore, Mode, Policy, SledConfig};
 use einmal_amqp::AmqpConfig;
 use einmal_app::{Bytes, Consumer, Jobs, Service, handler};
 use einmal_http::webhook::WebhookDestination;
@@ -28,16 +27,16 @@ use self::values::{Fields, count, delays, either, size, time};
 const UNCHECKED: &[(&str, &str)] = &[
     // Each kind of source chooses these.
     ("Services and consumers", "scope"),
-    ("Services and consumers", "lanes"),
+    ("Services and consumers", "order_by_key"),
     // These are derived at startup from the platform, the store or the server.
     ("Services and consumers", "Service::shutdown_delay"),
+    ("Services and consumers", "durable_retries"),
+    ("Services and consumers", "circuit_breaker"),
     ("Method of DurableRetries", "limit"),
     ("RedisConfig", "placement"),
     ("NATS", "ack_wait"),
     ("SQS", "visibility_timeout"),
 ];
-
-const DEFAULTS: Defaults = Defaults::RECOMMENDED;
 
 /// Configurations need an address, but nothing here connects.
 const ADDRESS: &str = "127.0.0.1:1";
@@ -61,14 +60,11 @@ async fn every_default_matches_the_code() {
 
 #[tokio::test]
 async fn defaults_on_the_page_of_questions_match_the_code() {
-    let policy = DEFAULTS.resolve(Policy::default());
+    let policy = Policy::default();
     let worker = worker_in_service().await.get("chosen");
     let expected = [
-        vec![time(policy.time_limit()), worker.get("worker").time("drain"), kafka_config().time("drain")],
-        vec![
-            Fields::of(&DurableRetries::default()).time("period"),
-            Fields::of(&CircuitBreaker::default()).time("max_open"),
-        ],
+        vec![time(policy.time_limit()), worker.get("choices").time("drain"), kafka_config().time("drain")],
+        vec![time(RETRY_DEADLINE), Fields::of(&CircuitBreaker::default()).time("max_open")],
         vec![time(policy.max_age())],
         vec![time(policy.rules().retention), route_in_service().time("retention")],
         vec![],
@@ -108,16 +104,14 @@ async fn consumers(page: &mut Page) {
         .row("limits.waiting", config.count("waiting"))
         .row("rate_limit", worker.text("rate"))
         .row("mode", format!("{:?}", Mode::default()))
-        .row("inbox_mode", format!("{:?}", DEFAULTS.inbox_mode))
-        .row("drain", config.time("drain"))
+        .row("inbox_mode", format!("{:?}", InboxMode::default()))
+        .row("drain", worker.get("choices").time("drain"))
         .row("Service::shutdown_timeout", service.time("shutdown_timeout"))
-        .row_start("WorkerBuilder::stalled_after", config.time("stalled_after") + ", or")
-        .row("durable_retries", either(DEFAULTS.durable_retries, "On if the store is safe", "Off"))
-        .row("circuit_breaker", either(DEFAULTS.circuit_breaker, "On without durable retries", "Off"));
+        .row_start("WorkerBuilder::stalled_after", config.time("stalled_after") + ", or");
 }
 
 fn retries(page: &mut Page) {
-    let policy = DEFAULTS.resolve(Policy::default());
+    let policy = Policy::default();
     let rules = policy.rules();
     page.table("Retries and retention")
         .row("retention", time(rules.retention))
@@ -125,20 +119,19 @@ fn retries(page: &mut Page) {
         .row("max_attempts", rules.max_failures)
         .row("max_crashes", rules.max_crashes)
         .row("backoff", delays(policy.backoff()))
-        .row("max_age", time(policy.max_age()))
+        .row("max_age", format!("{}; snoozes: {}", time(RETRY_DEADLINE), time(policy.max_age())))
         .row("lease", time(rules.lease))
         .row("max_wait", time(policy.max_wait()))
         .row("batch", format!("{}, {}", count(policy.batch().0), time(policy.batch().1)))
         .row("shared_tx", count(policy.shared_tx()))
         .row("pipeline", count(policy.pipeline()))
         .row("max_result", size(policy.max_result()))
-        .row("on_unknown", format!("{:?}", policy.on_unknown()))
+        .row_start("on_unknown", format!("{:?}, or", policy.on_unknown()))
         .row("on_late", format!("{:?}", policy.on_late()))
         .row("on_expired", format!("{:?}", policy.on_expired()));
 
     let durable = Fields::of(&DurableRetries::default());
     page.table("Method of DurableRetries")
-        .row("period", durable.time("period"))
         .row("overtake", durable.switch("overtake"))
         .row("dead_letter_holds_key", durable.switch("dead_letter_holds_key"));
 }
@@ -188,18 +181,13 @@ fn other_brokers(page: &mut Page) {
 
 fn embedded_stores(page: &mut Page) {
     for config in [Fields::of(&SledConfig::builder("store")), Fields::of(&FjallConfig::builder("store"))] {
-        let is_unset = |name| config.text(name) == "None";
-        let is_unlimited = is_unset("max_keys") && DEFAULTS.derives_store_limits;
+        let is_unlimited = config.text("max_keys") == usize::MAX.to_string();
         page.table("SledConfig, FjallConfig")
             .row("max_keys", either(is_unlimited, "No limit", "A limit"))
             .row_start("max_bytes", config.size("max_bytes") + ";")
             .row("max_value", config.size("max_value"))
-            .row(
-                "count_downtime",
-                either(is_unset("count_downtime") && DEFAULTS.ignores_downtime, "Off", "On"),
-            )
+            .row("count_downtime", config.switch("count_downtime"))
             .row("watch_free_space", config.switch("watch_free_space"))
-            .row("format", format!("{:?}", StoreFormat::default()))
             .row("cache_bytes", config.size("cache_bytes"))
             .row("commit_interval", config.time("commit_interval"))
             .row("durability", config.text("durability"));
@@ -254,7 +242,7 @@ fn deliveries(page: &mut Page) {
         page.table(column)
             .row("time_limit", time(policy.time_limit))
             .row("max_attempts", either(attempts == u32::MAX, "Unlimited", &attempts.to_string()))
-            .row("max_age", time(policy.max_age))
+            .row("max_age", time(policy.__private_default_max_age))
             .row("backoff", delays(policy.backoff))
             .row("stalled_after", policy.stalled_after.map_or_else(|| "None".to_owned(), time));
     }

@@ -13,10 +13,10 @@ use crate::{read, root};
 fn lines(kafka: &Kafka, api: Api, context: &Context, launch_micros: u64) -> anyhow::Result<()> {
     let policy = Policy::builder();
     let policy = policy.time_limit(Duration::from_mins(20));
+    let policy = policy.max_age(Duration::from_hours(72));
     let policy = policy.max_age(Duration::from_hours(30 * 24));
     let policy = policy.retention(Duration::from_hours(30 * 24));
     let retries = DurableRetries::default();
-    let retries = retries.period(Duration::from_hours(72));
     let retries = retries.dead_letter_holds_key(true);
     let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?).durable_retries(retries);
     let consumer = consumer.order_by_key();

@@ -41,7 +41,7 @@ async fn warnings(address: &str, arguments: Arguments<'_>, has_dead_letter_queue
     }
     let policy = Policy::builder().time_limit(Duration::from_secs(60)).build().unwrap();
     let config = AmqpConfig::builder(address, &queue).build().unwrap();
-    let worker = AmqpWorker::builder(config).policy(policy);
+    let worker = AmqpWorker::builder(config).policy(policy).durable_retries(None);
     let running = Running::start(worker.build(MemoryStore::default(), Runs::default().counter()).unwrap());
     let checked =
         until("the queue check", || Ok(!logs.lines(&[&queue, "inspected the queue"]).is_empty())).await;

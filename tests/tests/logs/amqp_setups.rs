@@ -100,7 +100,9 @@ async fn check_and_worker_agree_on_each_queue_setup() {
             einmal_amqp::check(&config, Some(&DeadLetterQueue::default()), &Policy::default()).await;
         problems.retain(|finding| finding.severity >= Severity::Warning);
 
-        let worker = AmqpWorker::builder(config).build(MemoryStore::default(), Runs::default().counter());
+        let worker = AmqpWorker::builder(config)
+            .durable_retries(None)
+            .build(MemoryStore::default(), Runs::default().counter());
         let running = Running::start(worker.unwrap());
         let agrees = if problems.iter().any(|finding| finding.is_failure()) {
             running.until_not_ready(expected).await.is_ok()

@@ -174,6 +174,8 @@ async fn passwords_are_verified_and_never_logged() {
     secure.over_sasl(&mut client, "SCRAM-SHA-512");
     client.set("debug", "all");
     let builder = KafkaWorker::builder(topic.config(client).build().unwrap())
+        // The topic retains its messages for longer, which the worker can see only if its check logs in too.
+        .policy(einmal::Policy::builder().retention(std::time::Duration::from_hours(24)).build().unwrap())
         .dead_letters(Some(DeadLetterTopic::Fixed(dead_letters.name.clone())));
     let debug_output = format!("{builder:?}");
     let reject_all = |_: Context| std::future::ready(Err::<(), _>(Failure::reject("no")));

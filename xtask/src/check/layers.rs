@@ -29,7 +29,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("storage", &["store"]),
     ("processing", &["defaults", "flow", "handler", "idempotent", "outbox", "queue_format", "settings"]),
     ("operations", &["operator"]),
-    ("runtime", &["jobs", "relay", "released_names", "worker"]),
+    ("runtime", &["jobs", "relay", "worker"]),
 ];
 
 pub(super) fn run(root: &Path) -> Result<()> {

@@ -22,7 +22,7 @@ impl ConcurrencyWarning {
             Some(_) => ("partition", "call `order_by_key()` if different keys may run concurrently"),
             None => (
                 "queue",
-                "call `lanes(Lanes::None)` if the messages need no order, or `order_by_key()` to order each routing key",
+                "call `unordered()` if the messages need no order, or `order_by_key()` to order each routing key",
             ),
         };
         tracing::warn!(

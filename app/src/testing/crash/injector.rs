@@ -199,10 +199,6 @@ pub(super) struct Interruptible {
 
 #[async_trait]
 impl Run for Interruptible {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.run_within(context, claim, &AttemptTimer::none()).await
-    }
-
     fn run_within<'a>(
         &'a self,
         context: Context,

@@ -133,8 +133,12 @@ impl Shop {
     }
 
     fn start_on(disk: Disk, log: SharedLog, takes: Takes, settings: Settings) -> Self {
+        Self::start_ordered(disk, log, takes, Consumer::order_by_key, settings)
+    }
+
+    fn start_ordered(disk: Disk, log: SharedLog, takes: Takes, order: Settings, settings: Settings) -> Self {
         let (source, receiver) = mpsc::channel(100_000);
-        let consumer = settings(Consumer::from_source(receiver, "across-keys").id_at("/0").order_by_key());
+        let consumer = settings(order(Consumer::from_source(receiver, "across-keys").id_at("/0")));
         let service = Service::builder(disk.clone()).clock(disk.clock.clone());
         let running = match takes {
             Takes::One => {
@@ -292,7 +296,8 @@ async fn batches_grow_while_the_handlers_are_busy() {
 
 #[tokio::test(start_paused = true)]
 async fn batch_has_one_key_under_key_lanes() {
-    let shop = Shop::start(Takes::Batch, |consumer| consumer.lanes(Lanes::Key));
+    let key_lanes: Settings = |consumer| consumer.configure(|builder| builder.lanes(Lanes::Key));
+    let shop = Shop::start_ordered(Disk::default(), SharedLog::default(), Takes::Batch, key_lanes, DEFAULTS);
     (0..90).for_each(|id| shop.send(id % 3, MILLI, 0));
     let calls = shop.finish().await;
     assert!(

@@ -18,7 +18,7 @@ type Order = fn(Consumer<CustomSource>) -> Consumer<CustomSource>;
 
 const DEFAULT: Order = |consumer| consumer;
 const BY_KEY: Order = Consumer::order_by_key;
-const KEY_LANES: Order = |consumer| consumer.lanes(Lanes::Key);
+const KEY_LANES: Order = |consumer| consumer.configure(|builder| builder.lanes(Lanes::Key));
 
 /// What a message's handler does until the incident ends.
 #[derive(Clone, Copy, PartialEq)]
@@ -256,12 +256,10 @@ async fn last_choice_of_order_applies() {
         let config = WorkerConfig { limits, ..WorkerConfig::default() };
         consumer.order_by_key().configure(move |builder| builder.worker(config))
     };
-    let table: [(Order, &[usize]); 5] = [
-        (|consumer| consumer.strict_partition_order().order_by_key(), &[1, 4]),
-        (|consumer| consumer.lanes(Lanes::None).order_by_key(), &[1, 4]),
+    let table: [(Order, &[usize]); 3] = [
         (with_limits, &[1, 4]),
-        (|consumer| consumer.order_by_key().lanes(Lanes::Key), &[3, 4]),
-        (|consumer| consumer.order_by_key().strict_partition_order(), &[]),
+        (|consumer| consumer.configure(|builder| builder.lanes(Lanes::Key)), &[3, 4]),
+        (|consumer| consumer.strict_partition_order(), &[]),
     ];
     for (order, expected) in table {
         let bank = Bank::new();

@@ -371,12 +371,11 @@ async fn each_remedy_for_a_full_retry_queue_clears_the_issue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_of_a_removed_topic_can_be_redriven_after_the_retry_period() {
+async fn messages_of_a_removed_topic_can_be_redriven_after_their_deadline() {
     let shop = Shop::with_backlog(30).await;
     shop.fix();
-    let brief = |ledger: Ledger| ledger.durable_retries(DurableRetries::default().period(SECOND));
-    tokio::time::advance(3600 * SECOND).await;
-    let moved = shop.start("payments-v2", brief).await;
+    tokio::time::advance(einmal::defaults::RETRY_DEADLINE + 3600 * SECOND).await;
+    let moved = shop.start("payments-v2", |ledger| ledger).await;
     sleep(30 * SECOND).await;
     let all = shop.operator.select(&Filter::default()).await.unwrap();
     shop.operator.redrive(&all, &RedriveOptions::default(), &ada()).await.unwrap();

@@ -179,8 +179,8 @@ impl Incident {
         let consumer = |prefetch| Consumer::from_source(topic.subscribe(prefetch), "ledger").id_at("/id");
         let consumer = match self.broker {
             Broker::Kafka => consumer(usize::MAX),
-            Broker::KafkaByKey => consumer(usize::MAX).lanes(Lanes::Key),
-            Broker::RabbitMq | Broker::Nats => consumer(256).lanes(Lanes::None),
+            Broker::KafkaByKey => consumer(usize::MAX).configure(|builder| builder.lanes(Lanes::Key)),
+            Broker::RabbitMq | Broker::Nats => consumer(256).unordered(),
             Broker::Webhooks => {
                 let receiver = crate::http::receiver("billing").ordering_key_at("/key");
                 return self.post_all(service.accept_webhook("/hook", receiver, record)).await;

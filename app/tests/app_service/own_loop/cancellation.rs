@@ -6,7 +6,7 @@ use std::time::Duration;
 use einmal_app::einmal::worker::Limits;
 use einmal_app::format::JsonArray;
 use einmal_app::{
-    Bytes, Consumer, Context, Delivery, Failure, Lanes, MessageId, Mode, Plain, Policy, Position, Processor,
+    Bytes, Consumer, Context, Delivery, Failure, MessageId, Mode, Plain, Policy, Position, Processor,
     Service, handler,
 };
 use futures_util::FutureExt;
@@ -18,7 +18,7 @@ use crate::common::Running;
 
 const HALF_SECOND: Duration = Duration::from_millis(500);
 const ORDERS: [fn(Loop) -> Loop; 3] =
-    [|payments| payments, Loop::order_by_key, |payments| payments.lanes(Lanes::None)];
+    [|payments| payments, Loop::order_by_key, |payments| payments.unordered()];
 
 async fn finish(ledger: &Processor, delivery: Delivery) {
     timeout(POLL_INTERVAL, ledger.process(delivery)).await.unwrap().unwrap();

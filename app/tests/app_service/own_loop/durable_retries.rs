@@ -106,7 +106,7 @@ async fn routing_key_is_held_only_where_the_rabbitmq_consumer_holds_it() {
         (by_key, "payments", false),
         (by_key, "", false),
         (by_key, "account.7", true),
-        (|consumer| durable(consumer).lanes(Lanes::Key), "account.7", true),
+        (|consumer| durable(consumer).configure(|builder| builder.lanes(Lanes::Key)), "account.7", true),
     ];
     for (configure, routing_key, is_held) in cases {
         let rig = Rig::new(Behaviour::FailBad);

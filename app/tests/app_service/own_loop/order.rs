@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use einmal_app::einmal::worker::Limits;
-use einmal_app::{Consumer, Delivery, Lanes, MemoryStore, MessageId, Position, Processor, Service, handler};
+use einmal_app::{Consumer, Delivery, MemoryStore, MessageId, Position, Processor, Service, handler};
 use einmal_test_support::logs::Logs;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
@@ -102,13 +102,13 @@ async fn concurrency_that_the_default_order_defeats_is_reported_with_a_remedy_th
     let work = |offset| message(in_queue(offset), "payments", &offset.to_string());
     let spread = |offset| super::record_in("t", i32::try_from(offset).unwrap(), 0);
 
-    for (delivery, remedy) in [(keyed as fn(_) -> _, "`order_by_key()`"), (work, "`lanes(Lanes::None)`")] {
+    for (delivery, remedy) in [(keyed as fn(_) -> _, "`order_by_key()`"), (work, "`unordered()`")] {
         let (seconds, warnings) = run(|payments| payments, delivery).await;
         assert_eq!((seconds, warnings.len()), (32, 1));
         assert!(warnings[0].contains(remedy), "{warnings:?}");
     }
     assert_eq!(run(Loop::order_by_key, keyed).await, (1, vec![]));
-    assert_eq!(run(|payments| payments.lanes(Lanes::None), work).await, (1, vec![]));
+    assert_eq!(run(|payments| payments.unordered(), work).await, (1, vec![]));
     assert_eq!(run(by_key, work).await, (1, vec![]));
     assert_eq!(run(|payments| payments, spread).await, (1, vec![]));
     assert_eq!(run(Loop::strict_partition_order, keyed).await, (32, vec![]));

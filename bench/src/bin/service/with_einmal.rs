@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context, Result, bail, ensure};
-use einmal::worker::Lanes;
 use einmal::{DedupStore, InboxMode, MemoryStore, Policy};
 use einmal_app::axum::{Router, body::Body, http::Request};
 use einmal_app::types::Source;
@@ -161,7 +160,7 @@ async fn serve<S: DedupStore + Clone>(
         }
         Order::Partition => topic,
         Order::Key => topic.order_by_key(),
-        Order::None => topic.lanes(Lanes::None),
+        Order::None => topic.unordered(),
     };
     let mut usage = None;
     let progress = || (counters.received.load(Relaxed) > 0, counters.settled.load(Relaxed));

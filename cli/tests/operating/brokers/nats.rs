@@ -45,7 +45,8 @@ async fn dead_letters_of_a_worker_and_a_service_are_collected_and_redriven_once(
 
     // The service has the worker's default scope, and stores its own dead letter as well as publishing it.
     let consumer = Nats::new(url).consumer("orders", "billing").dead_letter_subject(SUBJECT);
-    let service = Service::new(fixture.store.clone()).consume(consumer, Plain(fixture.handler.as_handler()));
+    let service =
+        Service::builder(fixture.store.clone()).consume(consumer, Plain(fixture.handler.as_handler()));
     let stop = CancellationToken::new();
     let service = tokio::spawn(service.run_until(stop.clone().cancelled_owned()));
     fail(1).await;

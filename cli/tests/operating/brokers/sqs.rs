@@ -21,7 +21,8 @@ async fn dead_letters_of_a_service_and_of_sqs_are_collected_and_redriven_once() 
     let consumer =
         Sqs::new(queue.client.clone()).subscribe(&queue.url, "ledger").dead_letter_queue(&dead.name);
     let consumer = consumer.configure_client(|config| config.wait_time(Duration::from_secs(1)));
-    let service = Service::new(fixture.store.clone()).consume(consumer, Plain(fixture.handler.as_handler()));
+    let service =
+        Service::builder(fixture.store.clone()).consume(consumer, Plain(fixture.handler.as_handler()));
     let service = tokio::spawn(service.run_until(stop.clone().cancelled_owned()));
     until_async("the dead letter", TIMEOUT, async || queue.count().await == 0).await;
 

@@ -168,7 +168,11 @@ fn erase_everywhere(kind: StoreKind) {
             .await
             .unwrap();
         let handler = async |_: Context| Err::<(), _>(Failure::retry(ADDRESS));
-        jobs.worker().circuit_breaker(CircuitBreaker::default().failures(2)).handle(handler).unwrap()
+        jobs.worker()
+            .durable_retries(None)
+            .circuit_breaker(CircuitBreaker::default().failures(2))
+            .handle(handler)
+            .unwrap()
     });
     let stopped = stop.clone();
     let job_worker = worker.runtime.spawn(async move { drop(job_worker.run(stopped).await) });

@@ -112,9 +112,9 @@ fn dead_letter_stays_if_the_worker_that_takes_over_finds_no_id() {
 }
 
 #[test]
-fn worker_of_version_0_1_2_skips_dead_letters_without_an_id() {
+fn dead_letters_that_the_stored_counts_omit_count_as_refused() {
     let (worker, store, plan) = planned_redrive("bad_id");
-    // That version reads only this list, and so ends the redrive with the row below.
+    // The history can have a row whose counts cover only this list.
     assert_eq!(serde_json::from_slice::<Value>(&plan.body).unwrap()["numbers"], json!([]));
     let queue = QueueName::new("einmal:redrives:consumer:orders").unwrap();
     let ended = Entry { queue, id: plan.id, order: 0, delay: Duration::ZERO, body: plan.body };

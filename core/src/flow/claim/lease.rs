@@ -179,7 +179,6 @@ impl Lease {
             flow.outbox.clone(),
             self.mode,
             self.is_rebuilding,
-            flow.defaults,
         )
     }
 

@@ -44,15 +44,15 @@ const BATCHES_WITH_SAVEPOINTS: usize = 100;
 /// # Examples
 ///
 /// ```
-/// let settings = einmal::Settings::default().inbox_mode(einmal::InboxMode::SingleWrite);
+/// let settings = einmal::Settings::default().inbox_mode(einmal::InboxMode::ClaimFirst);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum InboxMode {
     /// Commits a claim before the handler runs, and updates it with the outcome.
-    #[default]
     ClaimFirst,
     /// Inserts the outcome of a new message when its transaction begins, and uses that row's lock as the claim.
+    /// This is the default.
     ///
     /// It applies to transactional handlers on PostgreSQL, for messages that have an offset or a
     /// [redelivery flag](crate::Delivery::with_redelivered). Retries, redrives, jobs, and handlers with `recover` or
@@ -70,6 +70,7 @@ pub enum InboxMode {
     /// in which a message that needs a claim follows a new one. Single writes are suspended for the next 256 messages
     /// after a run that takes a quarter of the lease, or a shared transaction that ends before half of its messages
     /// have run. The metric `einmal_single_writes_total` shows how many messages took a single write.
+    #[default]
     SingleWrite,
     /// Like `SingleWrite`, but a lane commits consecutive messages without waiting for the disk, and waits once before
     /// it settles them. Batches, unordered messages and handlers that send messages still wait at each commit.

@@ -41,7 +41,7 @@ pub(super) fn time_limit_hint(slot: Option<&TxSlot>) -> &'static str {
 /// Logs a retryable failure at `$level`, or at the debug level if durable retries have logged too many recently.
 macro_rules! log_failure {
     ($level:ident, $flow:expr, $($event:tt)+) => {
-        if $flow.retries.is_none() || $flow.schedule.may_log() {
+        if $flow.retries.durable.is_none() || $flow.schedule.may_log() {
             tracing::$level!($($event)+);
         } else {
             tracing::debug!($($event)+);

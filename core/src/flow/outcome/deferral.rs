@@ -1,5 +1,5 @@
 //! Delays a message without counting an attempt, after `Failure::unavailable` or `Failure::snooze`, until it reaches
-//! the policy's maximum age.
+//! its deadline.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use crate::flow::execution::attempt::retry_error;
 use crate::flow::{AttemptError, Flow, Lease};
 use crate::outcome::FailReason;
 use crate::store::queued_entry::{EntryKind, QueuedEntry};
+use crate::store::timeline::Timeline;
 
 pub(in crate::flow) const MIN_SNOOZE: Duration = Duration::from_millis(50);
 const MIN_DELAY: Duration = Duration::from_secs(1);
@@ -58,10 +59,19 @@ impl Outage {
 
 /// Returns the time since the first claim. A job's record is created when it is enqueued, so its delay is left out.
 pub(in crate::flow) fn age(clock: &dyn Clock, lease: &Lease) -> Duration {
-    let first_at = lease.claim().first_at;
-    let age =
-        lease.timeline().map_or_else(|| clock.wall().since(first_at), |timeline| timeline.age_of(first_at));
-    lease.held.queued.as_ref().map_or(age, |entry| age.min(entry.age()))
+    age_of_claim(clock, lease.timeline(), lease.held.queued.as_deref(), lease.claim())
+}
+
+/// Like [`age`], for a claim that has no lease yet.
+pub(in crate::flow) fn age_of_claim(
+    clock: &dyn Clock,
+    timeline: Option<&Timeline>,
+    entry: Option<&QueuedEntry>,
+    claim: &Claim,
+) -> Duration {
+    let age = timeline
+        .map_or_else(|| clock.wall().since(claim.first_at), |timeline| timeline.age_of(claim.first_at));
+    entry.map_or(age, |entry| age.min(entry.counted_age()))
 }
 
 /// The delay follows from the message's age, because a record has no counter for these tries.
@@ -73,17 +83,18 @@ pub(in crate::flow) fn unavailable(
     is_local: bool,
 ) -> AttemptError {
     let claim = lease.claim();
+    let entry = lease.held.queued.as_deref();
     let age = age(&*flow.clock, lease);
-    // Nothing counts the tries of a declined job, so only its age can end them.
-    match plan::has_period_ended(flow, lease).filter(|_| !is_local || declinable(lease).is_none()) {
-        _ if !is_local && plan::outlasts_outages(flow, lease.held.queued.as_deref()) => {}
-        Some(true) => {
-            return too_old(flow, claim, "a dependency was unavailable for the whole retry period", error);
-        }
-        None if age >= flow.policy.max_age() => {
-            return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
-        }
-        _ => {}
+    // Only the history of a stored message counts these tries, and not if this worker declines the message.
+    let is_declined = is_local && declinable(lease).is_some();
+    let are_tries_counted = entry.is_some() && plan::is_durable(flow, entry) && !is_declined;
+    let has_ended = match are_tries_counted {
+        true => plan::is_last_try(flow, entry, claim),
+        false => age >= flow.policy.max_age(),
+    };
+    let has_limit = is_local || !plan::limits(flow, entry).outlasts_outages;
+    if has_ended && has_limit {
+        return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
     }
     let delay = jittered(&*flow.clock, age.min(MAX_DELAY), 0.5..1.0).max(MIN_DELAY);
     let error = error.as_ref().map(ErrorChain::shortened);
@@ -126,7 +137,6 @@ pub(in crate::flow) fn snooze(
     };
     // If the record expired during the delay, the message's age would start again.
     let delay = delay.min(left).min(claim.rules.retention / 2).max(MIN_SNOOZE);
-    plan::record_snooze(flow, lease, delay);
     AttemptError::Postponed(delay)
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::dead_letters;
+use super::retries::first_attempt;
 use super::retries::plan::{self, NextTry};
 use crate::claim::{Failing, Standing, Transition};
 use crate::error::ErrorChain;
@@ -72,7 +73,7 @@ pub(in crate::flow) async fn store(
             Err(refused) if !refused.leaves_claim() => return Disposition::Unsettled(refused),
             Err(unsettled) => {
                 // A store that grants claims but fails writes would otherwise make this look like a crash loop.
-                if flow.retries.is_some()
+                if flow.retries.durable.is_some()
                     && lease.claim().counters.interruptions > 0
                     && unsettled.is_undecided()
                 {
@@ -101,6 +102,9 @@ async fn schedule(
     };
     let pause =
         if follows_failure { flow.schedule.record_failure(history.failures == 1) } else { Duration::ZERO };
+    if let Some(entry) = message.queued() {
+        Box::pin(first_attempt::store(flow, entry)).await;
+    }
     message.set_retry_history(history);
     if !pause.is_zero() {
         flow.clock.sleep(pause).await;

@@ -1,12 +1,12 @@
 //! The settings of durable retries, in which a message that must wait moves into the store's queue.
 
+pub(in crate::flow) mod first_attempt;
 pub(in crate::flow) mod other_sources;
 pub(crate) mod placeholder;
 pub(crate) mod plan;
 pub(crate) mod recent;
+pub(crate) mod resolve;
 pub(crate) mod schedule;
-
-use std::time::Duration;
 
 use crate::outbox::Bound;
 
@@ -19,6 +19,8 @@ use crate::outbox::Bound;
 /// Retries use about half of the concurrency at most. The messages behind a successful retry share all of it with new
 /// messages.
 ///
+/// The retries end at the policy's [deadline](crate::PolicyBuilder::max_age).
+///
 /// If you set `max_attempts` or `backoff`, only a restart starts retries early, and only with ten attempts or
 /// more. Let the retries of a topic or queue finish before you stop consuming it, or they end as dead letters.
 ///
@@ -27,50 +29,23 @@ use crate::outbox::Bound;
 /// # Examples
 ///
 /// ```
-/// use std::time::Duration;
-///
-/// let retries = einmal::worker::DurableRetries::default().period(Duration::from_secs(3600)).overtake(true);
+/// let retries = einmal::worker::DurableRetries::default().overtake(true);
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct DurableRetries {
-    pub(crate) period: Duration,
-    pub(crate) overtake: bool,
-    pub(crate) dead_letter_holds_key: bool,
-    pub(crate) limit: Option<Bound>,
-    /// Whether the broker's messages are never handed over, and only follow the schedule.
-    pub(crate) waits_in_place: bool,
-}
-
-impl Default for DurableRetries {
-    fn default() -> Self {
-        Self {
-            period: crate::defaults::RETRY_PERIOD,
-            overtake: false,
-            dead_letter_holds_key: false,
-            limit: None,
-            waits_in_place: false,
-        }
-    }
+    overtake: Option<bool>,
+    dead_letter_holds_key: Option<bool>,
+    limit: Option<Bound>,
 }
 
 impl DurableRetries {
-    /// Sets how long a failing message is retried. The default is 18 hours.
-    ///
-    /// The default ends before the 24 hours after which many providers forget an idempotency key. Under
-    /// `Service::builder` on sled and fjall, the period leaves out downtime, and it ends `unavailable` errors only if
-    /// you change it or set `max_age`.
-    pub const fn period(mut self, period: Duration) -> Self {
-        self.period = period;
-        self
-    }
-
     /// Lets later messages of a key run while an earlier one waits.
     ///
     /// Messages that are already held stay held, so that one canary can't reorder a backlog. When all workers have this
     /// setting, `einmal queue release SCOPE` releases them.
     pub const fn overtake(mut self, overtake: bool) -> Self {
-        self.overtake = overtake;
+        self.overtake = Some(overtake);
         self
     }
 
@@ -80,7 +55,7 @@ impl DurableRetries {
     /// Such dead letters always go to the store, and their IDs stay marked as failed for ten years. A conflicting
     /// duplicate holds no key. Messages that a batch handler has already run can't be held.
     pub const fn dead_letter_holds_key(mut self, holds: bool) -> Self {
-        self.dead_letter_holds_key = holds;
+        self.dead_letter_holds_key = Some(holds);
         self
     }
 
@@ -92,5 +67,19 @@ impl DurableRetries {
     pub const fn limit(mut self, limit: Bound) -> Self {
         self.limit = Some(limit);
         self
+    }
+
+    /// Names a value that `self` sets and `later` does not.
+    pub(crate) fn dropped_by(self, later: Option<Self>) -> Option<&'static str> {
+        let later = later.unwrap_or_default();
+        let fields = [
+            ("overtake", self.overtake.is_some() && later.overtake.is_none()),
+            (
+                "dead_letter_holds_key",
+                self.dead_letter_holds_key.is_some() && later.dead_letter_holds_key.is_none(),
+            ),
+            ("limit", self.limit.is_some() && later.limit.is_none()),
+        ];
+        fields.into_iter().find_map(|(name, is_dropped)| is_dropped.then_some(name))
     }
 }

@@ -74,7 +74,7 @@ impl Identifier {
         self.warn_of_early_task(delivery);
         let found = self.identify.find(delivery, missing).await?;
         let with_advice = |no_id: NoId| {
-            let choices = self.identify.choices.unwrap_or(CHOICES);
+            let choices = self.identify.id_choices.unwrap_or(CHOICES);
             let advice = self.advice(delivery).or_else(|| never_had_id(&no_id, delivery).then_some(choices));
             no_id.with_hint(
                 advice.filter(|_| !delivery.data().is_some_and(|data| payload::is_truncated(data))),

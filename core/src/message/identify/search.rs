@@ -257,9 +257,9 @@ impl Identify {
         let looked_in = self.looked_in();
         match problem {
             Some(problem) => NoId::Unreadable { looked_in, problem },
-            // Only a webhook receiver sets `choices`, and its user has not written the custom source. Other errors
+            // Only a webhook receiver sets `id_choices`, and its user has not written the custom source. Other errors
             // keep their text, by which dead letters are grouped.
-            None if self.choices.is_some() && matches!(self.sources.as_slice(), [IdSource::Custom(_)]) => {
+            None if self.id_choices.is_some() && matches!(self.sources.as_slice(), [IdSource::Custom(_)]) => {
                 NoId::Missing { looked_in: "the webhook".to_owned() }
             }
             None => NoId::Missing { looked_in },

@@ -16,7 +16,7 @@ pub fn stranded_remedy(counts: &RetryCounts) -> Option<String> {
     match counts.waits_for {
         _ if counts.unsubscribed > 0 => Some(format!(
             "subscribe a consumer of the scope {scope:?} to that topic or queue until its messages have run; \
-             otherwise they become dead letters an hour after the retry period, and a redrive passes those to any \
+             otherwise they become dead letters after 19 hours or more, and a redrive passes those to any \
              handler of the scope, whatever its topic"
         )),
         Reason::Worker if counts.is_destination => {

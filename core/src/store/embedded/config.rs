@@ -80,11 +80,11 @@ pub struct BaseConfig {
     pub(crate) new_format: StoreFormat,
     pub(crate) cache_bytes: u64,
     pub(crate) log_bytes: u64,
-    pub(crate) max_keys: Option<usize>,
-    pub(crate) max_keys_per_scope: Option<usize>,
+    pub(crate) max_keys: usize,
+    pub(crate) max_keys_per_scope: usize,
     pub(crate) max_bytes: u64,
     pub(crate) watch_free_space: bool,
-    pub(crate) count_downtime: Option<bool>,
+    pub(crate) count_downtime: bool,
     pub(crate) max_value: usize,
     #[cfg_attr(not(unix), allow(dead_code, reason = "only Unix has the socket"))]
     pub(crate) socket: bool,
@@ -119,11 +119,11 @@ impl<E: Engine> EmbeddedConfig<E> {
                     new_format: StoreFormat::Compact,
                     cache_bytes: 64 << 20,
                     log_bytes: E::LOG_BYTES,
-                    max_keys: None,
-                    max_keys_per_scope: None,
+                    max_keys: usize::MAX,
+                    max_keys_per_scope: usize::MAX,
                     max_bytes: 16 << 30,
                     watch_free_space: true,
-                    count_downtime: None,
+                    count_downtime: false,
                     max_value: DEFAULT_MAX_VALUE,
                     socket: true,
                     clock: Arc::new(SystemClock),
@@ -200,24 +200,22 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
-    /// Sets the maximum number of records in the store. `usize::MAX` means no limit, which is the default under
-    /// `Service::builder`. Otherwise the default is one million.
+    /// Sets the maximum number of records in the store. By default, only `max_bytes` limits them.
     ///
     /// Not counting its result, a record in the compact format takes about 500 bytes on disk with sled. With fjall it
     /// takes about 100 bytes, plus the space of expired records that have not been dropped yet. The original format
     /// takes twice as much.
     pub const fn max_keys(mut self, keys: usize) -> Self {
-        self.config.base.max_keys = Some(keys);
+        self.config.base.max_keys = keys;
         self
     }
 
-    /// Sets the maximum number of records in one scope, which must be at least 1. The default is `max_keys` under
-    /// `Service::builder`, and otherwise one million.
+    /// Sets the maximum number of records in one scope, which must be at least 1. The default is `max_keys`.
     ///
     /// The parts of one process can share a store through `store.clone()`. They also share its limits, so set this to
     /// prevent one scope from filling the store.
     pub const fn max_keys_per_scope(mut self, keys: usize) -> Self {
-        self.config.base.max_keys_per_scope = Some(keys);
+        self.config.base.max_keys_per_scope = keys;
         self
     }
 
@@ -246,15 +244,13 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         self
     }
 
-    /// Sets whether a downtime of more than ten minutes counts towards the retention and the retry period. Disable it
-    /// on a device that can start with a wrong date, because the correction looks like downtime.
-    ///
-    /// Downtime counts by default, except under `Service::builder`. The store remembers that it was disabled.
+    /// Sets whether a downtime of more than ten minutes counts towards the retention and the deadline of retries. By
+    /// default it does not, because the correction of a wrong date looks like downtime, and would expire every ID.
     ///
     /// Each downtime is ignored for up to 30 days of running time. Until the IDs from before it have expired, newer IDs
     /// can take about twice their usual space in a fjall store that has the compact format.
     pub const fn count_downtime(mut self, on: bool) -> Self {
-        self.config.base.count_downtime = Some(on);
+        self.config.base.count_downtime = on;
         self
     }
 
@@ -299,8 +295,8 @@ impl<E: Engine> EmbeddedConfigBuilder<E> {
         within("commit_interval", &base.commit_interval, Duration::ZERO..=Duration::from_secs(1))?;
         within("cache_bytes", &base.cache_bytes, 1 << 20..=64 << 30)?;
         within("log_bytes", &base.log_bytes, 64 << 10..=256 << 20)?;
-        within("max_keys", &base.max_keys.unwrap_or(usize::MAX), 1..=usize::MAX)?;
-        within("max_keys_per_scope", &base.max_keys_per_scope.unwrap_or(usize::MAX), 1..=usize::MAX)?;
+        within("max_keys", &base.max_keys, 1..=usize::MAX)?;
+        within("max_keys_per_scope", &base.max_keys_per_scope, 1..=usize::MAX)?;
         within("max_bytes", &base.max_bytes, 16 << 20..=16 << 40)?;
         within("max_value", &base.max_value, 0..=MAX_VALUE_LIMIT)?;
         Ok(self.config)

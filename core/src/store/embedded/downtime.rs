@@ -39,7 +39,7 @@ impl Downtime {
         disk: &dyn Disk,
         time: &StoreTime,
         closed_at: Option<Timestamp>,
-        counts_downtime: Option<bool>,
+        counts_downtime: bool,
         first: &mut Batch,
     ) -> Result<Self, StoreError> {
         let stored = disk.get(GAPS_KEY)?;
@@ -55,13 +55,8 @@ impl Downtime {
             gaps.drain(..gaps.len().saturating_sub(MAX_GAPS));
         }
         let timeline = Arc::new(Timeline::new(time.clone(), gaps, counts_downtime));
-        // The choice is stored, because the `einmal` command opens a store without its service, and because a program
-        // can use the store before its service starts.
-        if stored.is_some() {
-            timeline.ignore_downtime();
-            if timeline.ignored_gaps().is_none() {
-                first.insert(GAPS_KEY.to_vec(), None);
-            }
+        if counts_downtime && stored.is_some() {
+            first.insert(GAPS_KEY.to_vec(), None);
         }
         let downtime =
             Self { timeline, has_written_gaps: false.into(), written_at: 0.into(), opened_at: now };

@@ -16,7 +16,7 @@ const WRITES_PER_EXCESS: u64 = 2;
 /// A change adds a page to one segment, which ten writes pay for. The rest is for pages that move twice.
 const MAX_WRITES_PER_CHANGE: u64 = 16;
 
-/// An estimate of the size of all keys and values. It misses an interrupted flush, and data that was stored without updating it.
+/// An estimate of the size of all keys and values. It misses an interrupted flush, and writes that did not update it.
 /// An estimate that is too low costs extra writes, and can let a [small store](super::small_store) use its headroom.
 /// One that is too high allows a larger file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -53,12 +53,12 @@ impl TxSlot {
 mod tests {
     use std::time::Duration;
 
-    use super::super::{LocalState, MAX_PASSING, TxCapacity, TxShare};
+    use super::super::{MAX_PASSING, TxCapacity, TxShare};
     use super::*;
 
     #[test]
     fn overdue_partition_succeeds_only_one_of_several_commits() {
-        let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO, LocalState::default());
+        let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO);
         let share = TxShare::default();
         let request = |partition: u64| {
             let slot = capacity.request(&share, Some(partition));

@@ -4,7 +4,7 @@
 
 use super::Chosen;
 use crate::handler::Run;
-use crate::policy::{Field, Policy};
+use crate::policy::Policy;
 use crate::store::DedupStore;
 use crate::worker::{Lanes, Limits};
 
@@ -30,34 +30,33 @@ pub struct BatchNeeds {
 /// For adapters: returns `None` unless the handler takes batches of a size that the user has set.
 #[must_use]
 pub const fn batch_needs<L>(chosen: &Chosen<L>) -> Option<BatchNeeds> {
-    chosen.explicit.batch_needs
+    chosen.batch_needs
 }
 
 impl<L> Chosen<L> {
     pub(super) fn fit_batches(&mut self, handler: &dyn Run, store: &dyn DedupStore, has_partitions: bool) {
         // With the default policy, a handler that only shares transactions has no batch size.
-        if !self.policy.is_set(Field::Batch) || handler.batch(&Policy::default()).is_none() {
+        if self.policy.set.batch.is_none() || handler.batch(&Policy::default()).is_none() {
             return;
         }
         // An embedded store limits the size of a transaction, so a larger batch would fail and be bisected.
         let is_embedded_tx = handler.uses_transactions() && !store.capabilities().shared;
-        let derives = self.settings.defaults.derives_batch_limits && !is_embedded_tx;
+        let derives = !is_embedded_tx;
         let size = self.policy.batch().0;
         let limits = &mut self.worker.limits;
         let default = Limits::default();
-        let derives_deliveries = derives && limits.deliveries == default.deliveries;
-        let is_per_partition = self.worker.lanes == Lanes::Partition || self.explicit.orders_by_key;
+        let derives_deliveries = derives && self.choices.deliveries.is_none();
+        let is_per_partition = self.worker.lanes == Lanes::Partition || self.choices.orders_by_key();
         let follows_partitions = derives_deliveries && has_partitions && is_per_partition;
         if derives_deliveries {
             let batches = if follows_partitions { MAX_PARTITION_BATCHES } else { BATCHES_IN_FLIGHT };
             limits.deliveries = (batches * size).clamp(default.deliveries, MAX_DERIVED_DELIVERIES);
-            if limits.waiting == default.waiting {
+            if self.choices.waiting.is_none() {
                 limits.waiting = limits.deliveries * default.waiting / default.deliveries;
             }
         }
         let in_flight = if derives { (BATCHES_IN_FLIGHT * size).min(limits.deliveries) } else { 0 };
-        self.explicit.batch_needs =
-            Some(BatchNeeds { size, in_flight, is_per_partition, follows_partitions });
+        self.batch_needs = Some(BatchNeeds { size, in_flight, is_per_partition, follows_partitions });
         let fix = match is_embedded_tx {
             true => {
                 "lower `batch`, because an embedded store's transaction has at most 1,024 reads and writes"
@@ -69,7 +68,7 @@ impl<L> Chosen<L> {
     }
 
     fn warn_if_capped(&self, setting: &str, limit: usize, fix: &str) {
-        if let Some(BatchNeeds { size, .. }) = self.explicit.batch_needs.filter(|batch| limit < batch.size) {
+        if let Some(BatchNeeds { size, .. }) = self.batch_needs.filter(|batch| limit < batch.size) {
             tracing::warn!(
                 scope = self.settings.scope.as_ref().map(display),
                 "batches can't reach {size} messages, because `{setting}` is {limit}: {fix}"
@@ -82,8 +81,7 @@ impl<L> Chosen<L> {
 /// `is_set` by the user, it stays, and is reported if it is below the batch size.
 #[must_use]
 pub fn fit_to_batches<L>(chosen: &Chosen<L>, setting: &str, limit: usize, is_set: bool) -> usize {
-    let limit =
-        chosen.explicit.batch_needs.filter(|_| !is_set).map_or(limit, |batch| limit.max(batch.in_flight));
+    let limit = chosen.batch_needs.filter(|_| !is_set).map_or(limit, |batch| limit.max(batch.in_flight));
     if is_set || limit < chosen.worker.limits.deliveries {
         chosen.warn_if_capped(setting, limit, "raise that limit, or lower `batch`");
     }

@@ -4,97 +4,155 @@ use std::time::Duration;
 
 use crate::flow::admission::control::RateLimit;
 use crate::flow::outcome::retries::plan;
-use crate::policy::{Field, OnLate};
+use crate::flow::outcome::retries::resolve::{Obstacle, RetrySettings, UNLIMITED};
+use crate::policy::OnLate;
 use crate::settings::Settings;
+use crate::store::DedupStore;
 use crate::worker::{Lanes, Limits, WorkerConfig};
 
 /// Retries that end sooner than this do not outlast an ordinary outage.
 const SHORT_RETRIES: Duration = Duration::from_secs(3600);
-/// Beyond this many delays, the rest is taken to be as long as the last.
-const MAX_SUMMED_DELAYS: u32 = 1000;
 
-/// For adapters: logs the effective settings of a part of a service. A part without a worker passes `None`.
-pub fn log_settings(settings: &Settings, worker: Option<&WorkerConfig>) {
-    if !settings.defaults.logs_settings {
-        return;
-    }
+/// For adapters: logs the effective settings of a part without a worker.
+pub fn log_settings(settings: &Settings) {
     let policy = &settings.policy;
-    let rules = settings.policy.rules();
-    let rate_limit = settings.control.rate.map_or_else(|| "off".to_owned(), RateLimit::describe);
-    // Durable retries have their own defaults for these.
-    let applies = |field| settings.retries.is_none() || policy.is_set(field);
+    let rules = policy.rules();
     tracing::info!(
         scope = settings.scope.as_ref().map(display),
         mode = %settings.mode.get(),
-        lanes = worker.map(|worker| debug(lanes(settings, worker))),
-        concurrency = worker.map(|worker| worker.limits.handlers),
-        rate_limit = worker.map(|_| rate_limit.as_str()),
-        circuit_breaker = worker.map(|_| settings.control.breaker.is_some()),
-        durable_retries = worker.map(|_| settings.retries.is_some()),
-        retry_period = retry_period(settings).map(|period| display(in_largest_unit(period))),
         retention = %in_largest_unit(rules.retention),
         time_limit = %in_largest_unit(policy.time_limit()),
-        max_attempts = applies(Field::MaxAttempts).then_some(rules.max_failures),
-        max_backoff = applies(Field::Backoff).then(|| display(in_largest_unit(policy.backoff().max))),
+        max_attempts = rules.max_failures,
+        max_backoff = %in_largest_unit(policy.backoff().max),
         lease = %in_largest_unit(rules.lease),
-        stalled_after = worker.map(|worker| display(in_largest_unit(worker.stalled_after))),
-        drain = worker.map(|worker| display(in_largest_unit(worker.drain))),
         "effective settings"
     );
 }
 
-pub(super) fn warn_of_unused(settings: &Settings, worker: &WorkerConfig) {
-    let policy = &settings.policy;
-    let Limits { handlers, deliveries, .. } = worker.limits;
-    let is_unordered = lanes(settings, worker) == Lanes::None;
-    let warnings = [
-        (is_unordered && policy.is_set(Field::Pipeline), "`pipeline` has no effect on unordered messages"),
-        (is_unordered && policy.is_set(Field::FailFast), "`fail_fast` has no effect on unordered messages"),
-        (
-            settings.job_queue.is_some() && policy.on_late() != OnLate::Run,
-            "`on_late` has no effect, because jobs are never late",
-        ),
-        (
-            handlers > deliveries && handlers != Limits::default().handlers,
-            "`concurrency` has no effect above `limits.deliveries`: raise that limit too",
-        ),
-    ];
-    for (_, warning) in warnings.iter().filter(|(applies, _)| *applies) {
-        tracing::warn!(scope = settings.scope.as_ref().map(display), "{warning}");
+/// The settings of a worker, which are reported once they are known to be valid.
+pub(super) struct WorkerReport {
+    settings: Settings,
+    config: WorkerConfig,
+}
+
+impl WorkerReport {
+    pub(super) fn new(settings: &Settings, mut config: WorkerConfig) -> Self {
+        if settings.job_queue.is_some() {
+            config.lanes = Lanes::None;
+        }
+        Self { settings: settings.clone(), config }
     }
-    if let Some((retries, period)) = settings.retries.zip(retry_period(settings))
-        && period < retries.period.min(SHORT_RETRIES)
-    {
-        tracing::warn!(
+
+    pub(super) const fn is_for_jobs(&self) -> bool {
+        self.settings.job_queue.is_some()
+    }
+
+    pub(super) fn log(&self, retries: &RetrySettings, store: &dyn DedupStore) {
+        self.warn_of_store(retries, store);
+        self.warn_of_unused();
+        self.warn_of_short_retries(retries);
+        let Self { settings, config } = self;
+        let policy = &settings.policy;
+        let rules = policy.rules();
+        let limits = retries.limits();
+        let has_policy_backoff = retries.durable.is_none() || retries.has_own_backoff;
+        tracing::info!(
             scope = settings.scope.as_ref().map(display),
-            "`max_attempts({})` ends the retries after about {} instead of {}, so a longer outage dead-letters every \
-             message that fails: remove `max_attempts`, or mark the errors of an outage as `unavailable`",
-            policy.rules().max_failures,
-            in_largest_unit(period),
-            in_largest_unit(retries.period),
+            mode = %settings.mode.get(),
+            lanes = ?config.lanes,
+            concurrency = config.limits.handlers,
+            rate_limit = settings.control.rate.map_or_else(|| "off".to_owned(), RateLimit::describe),
+            circuit_breaker = retries.breaker.is_some(),
+            durable_retries = retries.durable.is_some(),
+            max_age = (limits.deadline != Duration::MAX).then(|| display(in_largest_unit(limits.deadline))),
+            retention = %in_largest_unit(rules.retention),
+            time_limit = %in_largest_unit(policy.time_limit()),
+            max_attempts = (limits.max_attempts != UNLIMITED).then_some(limits.max_attempts),
+            max_backoff = has_policy_backoff.then(|| display(in_largest_unit(policy.backoff().max))),
+            lease = %in_largest_unit(rules.lease),
+            stalled_after = %in_largest_unit(config.stalled_after),
+            drain = %in_largest_unit(config.drain),
+            "effective settings"
         );
     }
-}
 
-/// Returns for how long durable retries repeat a message that fails immediately.
-fn retry_period(settings: &Settings) -> Option<Duration> {
-    let policy = &settings.policy;
-    let period = settings.retries?.period;
-    if !policy.is_set(Field::MaxAttempts) {
-        return Some(period);
+    fn warn_of_store(&self, retries: &RetrySettings, store: &dyn DedupStore) {
+        let scope = self.settings.scope.as_ref().map(tracing::field::display);
+        let name = store.capabilities().name;
+        match retries.obstacle {
+            Some(Obstacle::NoOrderedQueue) => {
+                tracing::info!(
+                    scope,
+                    store = name,
+                    "durable retries are off, because the store has no ordered queue"
+                );
+            }
+            Some(Obstacle::UnsafeStore) => tracing::warn!(
+                scope,
+                store = name,
+                "durable retries are off, so a failing message can delay others, and with the default settings an \
+                 outage of more than about five minutes dead-letters good messages. They are off because the store \
+                 would hold the only copy of a waiting message, and may lose it in a restart or a failover; set \
+                 `durable_retries(DurableRetries::default())` to accept that risk, or `durable_retries(None)` to \
+                 silence this warning"
+            ),
+            None => {}
+        }
+        let hands_over =
+            !self.is_for_jobs() && retries.durable.is_some_and(|durable| !durable.waits_in_place);
+        let disk = store.local_state().and_then(|local| local.disk());
+        if hands_over && disk.is_some_and(|disk| disk.is_volatile) {
+            tracing::warn!(
+                scope,
+                "the store holds the only copy of each message that waits for a retry, but is in memory or on an \
+                 overlay file system, so replacing the container or restarting the device can lose those messages: move the \
+                 store to a persistent volume, or set `durable_retries(None)`"
+            );
+        }
     }
-    let backoff = if policy.is_set(Field::Backoff) { policy.backoff() } else { plan::BACKOFF };
-    let delays = policy.rules().max_failures.saturating_sub(1);
-    let rest = backoff.ceiling(delays).saturating_mul(delays.saturating_sub(MAX_SUMMED_DELAYS));
-    let first = (1..=delays.min(MAX_SUMMED_DELAYS)).map(|failures| backoff.ceiling(failures));
-    let sum = first.fold(rest, Duration::saturating_add);
-    let sum = if sum.as_secs() < 120 { sum } else { Duration::from_secs(sum.as_secs() / 60 * 60) };
-    // `max_attempts` replaces the default period, but not one that the user has set.
-    Some(if period == crate::defaults::RETRY_PERIOD { sum } else { sum.min(period) })
-}
 
-const fn lanes(settings: &Settings, worker: &WorkerConfig) -> Lanes {
-    if settings.job_queue.is_some() { Lanes::None } else { worker.lanes }
+    /// These are no errors, because one policy or variable often serves several workers.
+    fn warn_of_unused(&self) {
+        let policy = &self.settings.policy;
+        let Limits { handlers, deliveries, .. } = self.config.limits;
+        let warnings = [
+            (
+                self.config.lanes == Lanes::None && policy.set.pipeline.is_some(),
+                "`pipeline` has no effect on unordered messages",
+            ),
+            (
+                self.is_for_jobs() && policy.on_late() != OnLate::Run,
+                "`on_late` has no effect, because jobs are never late",
+            ),
+            (
+                handlers > deliveries && handlers != Limits::default().handlers,
+                "`concurrency` has no effect above `limits.deliveries`: raise that limit too",
+            ),
+        ];
+        for (_, warning) in warnings.iter().filter(|(applies, _)| *applies) {
+            tracing::warn!(scope = self.settings.scope.as_ref().map(display), "{warning}");
+        }
+    }
+
+    fn warn_of_short_retries(&self, retries: &RetrySettings) {
+        let limits = retries.limits();
+        if retries.durable.is_none() || limits.max_attempts == UNLIMITED {
+            return;
+        }
+        let backoff = if retries.has_own_backoff { self.settings.policy.backoff() } else { plan::BACKOFF };
+        let delays: Duration = (1..limits.max_attempts).map(|failures| backoff.ceiling(failures)).sum();
+        let delays = if delays.as_secs() < 120 { delays } else { Duration::from_mins(delays.as_secs() / 60) };
+        if delays < limits.deadline.min(SHORT_RETRIES) {
+            tracing::warn!(
+                scope = self.settings.scope.as_ref().map(display),
+                "`max_attempts({})` ends the retries after about {} instead of {}, so a longer outage dead-letters every \
+                 message that fails: remove `max_attempts`, or mark the errors of an outage as `unavailable`",
+                limits.max_attempts,
+                in_largest_unit(delays),
+                in_largest_unit(limits.deadline),
+            );
+        }
+    }
 }
 
 /// Formats `duration` as `8d` rather than `691200s`.

@@ -13,7 +13,6 @@ use crate::flow::Message;
 use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Later, Settled, Unsettled};
 use crate::flow::execution::batch::BatchMember;
-use crate::policy::Field;
 use crate::store::queue::MAX_RUN;
 use crate::store::queued_entry::EntryKind;
 use crate::unwind::caught_at;
@@ -151,7 +150,7 @@ impl InFlight {
     /// Reports the limits that are not known in advance to keep a batch from reaching the size that the user has set.
     pub(in crate::worker) fn warn_if_capped(&self, max: usize, is_full_run: bool) {
         let Shared { flow, budget, small_batch_warning, .. } = &*self.shared;
-        if !flow.policy.is_set(Field::Batch) || small_batch_warning.is_completed() {
+        if !flow.batches.has_chosen_size || small_batch_warning.is_completed() {
             return;
         }
         let (in_flight, bytes, _) = budget.usage();

@@ -22,7 +22,7 @@ impl OperatorAgent<'_> {
         are_most_held: bool,
     ) -> Option<String> {
         let flow = &self.shared.flow;
-        let overtakes = flow.retries.filter(|_| is_consumer_queue(&flow.queue))?.overtake;
+        let overtakes = flow.retries.durable.filter(|_| is_consumer_queue(&flow.queue))?.overtake;
         let is_relevant = (overtakes || are_most_held) && !retries.groups.is_empty();
         // Releasing can't be undone, and does not help messages whose topic this worker no longer reads.
         let reads_any = retries.sources.keys().any(|source| flow.origins.may_read_source(source));

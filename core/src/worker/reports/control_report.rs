@@ -36,7 +36,7 @@ pub(in crate::worker) fn update(shared: &Shared) -> bool {
                 open.counts_in.as_secs()
             ),
         };
-        let advice = match flow.retries {
+        let advice = match flow.retries.durable {
             Some(retries) if retries.waits_in_place => {
                 "without a breaker, a failing message delays only its own partition, queue or group"
             }

@@ -56,7 +56,7 @@ impl<'a> FloodWatch<'a> {
                 .any(|totals| now.at <= totals.at + QUIET && totals.exhausted < now.exhausted);
         health.issue(IssueKind::AttemptsExhausted).set_degraded(is_flood.then(|| {
             format!(
-                "{exhausted} messages used up their attempts (`max_attempts` or the retry period) and were \
+                "{exhausted} messages used up their attempts (`max_attempts` or `max_age`) and were \
                  dead-lettered in the last five minutes, while {succeeded} succeeded: fix the error that `einmal \
                  dead-letters` shows, and run `einmal redrive`"
             )

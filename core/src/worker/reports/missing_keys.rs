@@ -25,7 +25,7 @@ impl<'a> MissingKeys<'a> {
             Some(SAMPLE) => issue.degrade(format!(
                 "the consumer orders by key, but none of the first {SAMPLE} messages from {source:?} had an ordering key, \
                  so they run in any order: have the producer set a key, or order all messages with \
-                 `lanes(Lanes::Partition)`. RabbitMQ's default exchange provides no key, so use `order_by_header` there"
+                 `strict_partition_order()`. RabbitMQ's default exchange provides no key, so use `order_by_header` there"
             )),
             Some(_) => {}
         }

@@ -92,7 +92,7 @@ impl Handovers {
     /// Returns `None` without durable retries, and for jobs, which are in the store already.
     pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes, order_rule: OrderRule) -> Option<Self> {
         let has_broker = is_consumer_queue(&flow.queue);
-        let retries = flow.retries.filter(|_| has_broker)?;
+        let retries = flow.retries.durable.filter(|_| has_broker)?;
         Some(Self {
             holds_keys: lanes != Lanes::None && !retries.overtake,
             order_rule,

@@ -155,7 +155,7 @@ impl<'a> QueueSource<'a> {
 
     /// Returns whether entries wait in the store, and are never taken from shards, which would not keep their order.
     fn is_durable(&self) -> bool {
-        (self.role == Role::Consumer || self.shared.flow.retries.is_some())
+        (self.role == Role::Consumer || self.shared.flow.retries.durable.is_some())
             && self.in_flight.store.in_order().is_some()
     }
 

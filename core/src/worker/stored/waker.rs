@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::error::StoreError;
 use crate::flow::Flow;
-use crate::flow::outcome::retries::plan;
 use crate::policy::Backoff;
 use crate::store::queue::{InOrderQueue, Wake};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
@@ -77,7 +76,7 @@ impl Waker<'_> {
     }
 
     async fn wake_all(&mut self) -> Result<(), StoreError> {
-        if self.count().await? == 0 || !plan::wakes_at_start(&self.flow.policy) {
+        if self.count().await? == 0 || !self.flow.retries.wakes_at_start {
             return Ok(());
         }
         let mut after = None;
@@ -104,7 +103,7 @@ impl Waker<'_> {
             return Ok((self.paused_until - now).min(COUNT_INTERVAL));
         }
         let wanted = flow.schedule.take_recoveries().saturating_mul(KEYS_PER_RECOVERY).min(PAGE);
-        if wanted == 0 || !plan::wakes_early(&flow.policy) {
+        if wanted == 0 || !flow.retries.wakes_early {
             return Ok(WAKE_INTERVAL);
         }
         let related = flow.schedule.recent().take_related(wanted, now);

@@ -59,6 +59,7 @@ impl Args {
             .policy(self.common.policy()?)
             .worker(WorkerConfig { lanes, drain: self.common.drain, ..WorkerConfig::default() })
             .dead_letters(Some(self.broker.dead_letters()));
+        let builder = if lanes == Lanes::Partition { builder.strict_partition_order() } else { builder };
         Ok(match self.common.inbox {
             true => builder.build_in_tx(store, self.common.book_in_tx())?,
             false => builder.build(store, self.common.book(ledger))?,

@@ -37,7 +37,6 @@ pub(crate) async fn run(args: Args) -> Result<()> {
     let keys = usize::try_from(args.max_ids)?;
     let config = SledConfig::builder(store)
         .cache_bytes(CACHE_BYTES)
-        .count_downtime(false)
         .max_keys(keys)
         .max_keys_per_scope(keys)
         .build()?;

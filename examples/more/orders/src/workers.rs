@@ -8,7 +8,7 @@ use einmal::relay::DeliveryPolicy;
 use einmal_app::kafka::rdkafka::ClientConfig;
 use einmal_app::kafka::rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use einmal_app::postgres::{PostgresConfig, PostgresStore};
-use einmal_app::{Consumer, Kafka, KafkaTopics, Lanes, Policy, RabbitMq, Service, handler, store};
+use einmal_app::{Consumer, Kafka, KafkaTopics, Policy, RabbitMq, Service, handler, store};
 
 use crate::{Cli, handlers};
 
@@ -45,7 +45,7 @@ pub(crate) async fn notify(cli: &Cli, folder: &Path, queue: &str) -> Result<()> 
 
 /// Returns a consumer that handles each account's messages in order, and different accounts concurrently.
 fn by_account(cli: &Cli, topic: &str, group: &str) -> Result<Consumer<KafkaTopics>> {
-    let consumer = Kafka::new(&cli.brokers).topic(topic).group(group).lanes(Lanes::Key).policy(policy(cli)?);
+    let consumer = Kafka::new(&cli.brokers).topic(topic).group(group).order_by_key().policy(policy(cli)?);
     Ok(consumer
         .dead_letter_topic(format!("{topic}.dead-letter"))
         // After this time without a heartbeat, a worker's partitions are reassigned.

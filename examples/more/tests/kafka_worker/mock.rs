@@ -52,9 +52,15 @@ fn each_payment_is_booked_once_and_rejections_are_counted() {
     let extra_args = ["--ledger", &ledger_file, "--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"];
     let mut worker = fixture.start(&extra_args);
     fixture.until_committed(&mut worker, 2000);
-    worker
-        .until("the in-flight gauge to reach 0", |worker| worker.metrics().sum("einmal_in_flight", "") == 0);
-    worker.until("a progress line with all messages", |worker| worker.has_logged("received 2000 | "));
+    // A failed message is committed when it has moved into the store, and is received again from there.
+    worker.until("the retries to finish", |worker| {
+        let page = worker.metrics();
+        let finished = page.sum("einmal_answered_total", "answer=\"ran_ok\"")
+            + page.sum("einmal_dead_lettered_total", "");
+        finished == 1400 && page.sum("einmal_in_flight", "") == 0
+    });
+    let progress = format!("received {} | ", worker.metrics().received());
+    worker.until("a progress line with all messages", |worker| worker.has_logged(&progress));
     assert_eq!(worker.get("/health").unwrap().0, 200);
     let page = worker.metrics();
     assert!(page.sum("einmal_runs_total", "") > 1400, "no attempt failed:\n{}", page.0);
@@ -62,7 +68,7 @@ fn each_payment_is_booked_once_and_rejections_are_counted() {
 
     let counts = worker.shut_down(Signal::TERM);
     page.assert_matches_counts(&counts);
-    assert_eq!((&counts["received"], &counts["ran_ok"]), (&2000.into(), &bookings.into()), "{counts}");
+    assert!(counts["received"].as_u64().unwrap() > 2000 && counts["ran_ok"] == bookings, "{counts}");
     let (ids, cents) = ledger(ledger_file.as_ref());
     assert!(ids.values().all(|times| *times == 1), "{ids:?}");
     assert_eq!((ids.len() as u64, Some(cents)), (bookings, produced["cents"].as_i64()));

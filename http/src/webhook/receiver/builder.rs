@@ -2,13 +2,14 @@
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use einmal::__private::{ErasedIdempotent, build_worker, monitor_webhook};
 use einmal::defaults;
 use einmal::format::Format;
 use einmal::jobs::{JobDecoder, JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
-use einmal::worker::{DurableRetries, InCode, Lanes, Overrides, WorkerConfig, log_settings};
+use einmal::worker::{DurableRetries, Lanes, Overrides, WorkerConfig, log_settings};
 use einmal::{
     Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, Identify, InTx,
     InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings, SystemClock,
@@ -204,7 +205,9 @@ impl WebhookReceiverBuilder {
     /// Uses the string or number at a JSON pointer, such as `/data/object/id`, as each event's
     /// [ordering key](Self::ordering_key). Events that have none there are unordered.
     pub fn ordering_key_at(mut self, pointer: impl Into<String>) -> Self {
-        self.ordering_keys.push(OrderingKey::Pointer { pointer: pointer.into(), has_warned: false.into() });
+        let pointer = pointer.into();
+        self.ordering_keys.retain(|key| !key.is_at(&pointer));
+        self.ordering_keys.push(OrderingKey::Pointer { pointer, has_warned: false.into() });
         self
     }
 
@@ -345,11 +348,11 @@ impl WebhookReceiverBuilder {
         })
     }
 
-    /// For `einmal-app`: applies the overrides for this scope.
+    /// For `einmal-app`: applies the overrides for this scope and lease.
     #[doc(hidden)]
-    pub fn with_overrides(mut self, overrides: impl FnOnce(&str, InCode) -> Overrides) -> Self {
-        let code = InCode::new(&self.policy, self.worker.unwrap_or_default().limits);
-        self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint), code);
+    pub fn with_overrides(mut self, overrides: impl FnOnce(&str, Duration) -> Overrides) -> Self {
+        let lease = self.policy.rules().lease;
+        self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint), lease);
         self.policy = self.overrides.retention.into_iter().fold(self.policy, Policy::with_retention);
         self
     }
@@ -392,7 +395,6 @@ impl WebhookReceiverBuilder {
         let scope = self.scope()?;
         let policy = self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result));
         let settings = Settings::new(scope.clone())
-            .with_defaults(&einmal::defaults::Defaults::RECOMMENDED)
             .inbox_mode(InboxMode::ClaimFirst)
             .policy(policy)
             .identify(self.identify())
@@ -412,7 +414,7 @@ impl WebhookReceiverBuilder {
         if self.worker.is_some() || self.bound.is_some() {
             tracing::warn!(%scope, "`worker` and `bound` have no effect outside accept mode: set `max_running` instead");
         }
-        log_settings(&settings, None);
+        log_settings(&settings);
         let settings = match self.dead_letters.clone() {
             Some(dead_letters) => settings.dead_letters(dead_letters),
             None => settings.retry_rejected(),
@@ -468,7 +470,7 @@ impl WebhookReceiverBuilder {
         let jobs = jobs.bound(self.bound.unwrap_or_default()).reserve(!self.provider.comes_back).build()?;
         let destination = self.dead_letters.clone().map_or(JobLetters::Store, JobLetters::To);
         let dead_letters = Arc::clone(self.dead_letters.get_or_insert_with(|| Arc::new(jobs.clone())));
-        let worker = jobs.worker().with_defaults(&einmal::defaults::Defaults::RECOMMENDED);
+        let worker = jobs.worker();
         let worker = worker.policy(policy).fingerprint(self.fingerprint.clone());
         let without_lanes = self.worker.map(|config| WorkerConfig { lanes: Lanes::default(), ..config });
         let worker = without_lanes.into_iter().fold(worker, JobWorkerBuilder::worker);
@@ -525,7 +527,7 @@ impl WebhookReceiverBuilder {
 
     /// Completes the configured policy with `default`, and with a retention that outlasts the sender's redeliveries.
     fn policy_or(&self, default: Policy) -> Policy {
-        let policy = einmal::defaults::Defaults::RECOMMENDED.resolve(self.policy).or_defaults(default);
+        let policy = self.policy.or_defaults(default);
         policy.or_retention(defaults::webhook_retention(self.provider.repeats_for))
     }
 

@@ -38,6 +38,10 @@ pub(super) fn check(keys: &[OrderingKey], lanes: Lanes) -> Result<(), InvalidSet
 }
 
 impl OrderingKey {
+    pub(super) fn is_at(&self, other: &str) -> bool {
+        matches!(self, Self::Pointer { pointer, .. } if pointer == other)
+    }
+
     /// Rejects a pointer that would silently match nothing, such as `data.object.id`.
     fn check(&self) -> Result<(), InvalidSetting> {
         let Self::Pointer { pointer, .. } = self else { return Ok(()) };

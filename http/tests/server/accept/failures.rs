@@ -214,3 +214,22 @@ async fn requests_for_a_new_route_move_to_the_worker_that_has_it() {
     fixture.drive(fixture.clock.sleep(5 * SECOND)).await;
     assert_eq!(fixture.work.effects(), 20);
 }
+
+#[tokio::test]
+async fn unknown_result_of_recover_ends_the_operation_unless_it_may_run_again() {
+    let unknown = || accept().recover(async |_| Ok(Recovered::Unknown));
+    for (accept, final_status, runs) in
+        [(unknown().on_unknown(OnUnknown::RunAgain), "succeeded", 2), (unknown(), "interrupted", 1)]
+    {
+        let fixture = Fixture::new();
+        let mut first = fixture.serve(fixture.layer(), accept.clone()).await;
+        let (worker, accepted) = (first.start_worker(), first.fetch(post("/reports", "slow", "slow")).await);
+        fixture.work.wait_started(1).await;
+        first.stop.cancel();
+        fixture.drive(worker).await.unwrap();
+        fixture.work.release(10);
+        let next = fixture.with_worker(accept).await;
+        assert_eq!(fixture.drive(next.final_status(&accepted)).await["status"], final_status);
+        assert_eq!(*fixture.work.started.borrow(), runs);
+    }
+}

@@ -317,3 +317,13 @@ async fn event_has_no_limit_on_attempts_unless_the_policy_sets_one() {
         assert_eq!(fixture.run_until_empty().await, handled);
     }
 }
+
+#[tokio::test]
+async fn max_age_ends_the_retries_of_an_accepted_event() {
+    let policy = einmal::Policy::builder().max_age(Duration::from_secs(1)).build().unwrap();
+    let mut fixture = AcceptFixture::new(batch_provider(), |builder| builder.policy(policy)).await;
+    fixture.start_worker();
+    assert_eq!(fixture.status(post("/hook", "none", r#"[{"id":1,"fails":10}]"#)).await, 204);
+    assert_eq!(fixture.run_until_empty().await, 0);
+    assert_eq!((fixture.work.effects(), fixture.jobs.dead_letters(9).await.unwrap().len()), (5, 1));
+}

@@ -10,6 +10,9 @@ pub(crate) const POOL_SIZE: usize = 4;
 
 pub(crate) trait Driver {
     type Store: TransactionalStore<Tx: Sql> + Clone;
+    /// How many connections one consumer may use. One stays free for other consumers, and in a pool that the
+    /// application shares, another for the application.
+    const USABLE_CONNECTIONS: usize = POOL_SIZE - 2;
     /// Whether the store can tell when a handler sends its first statement.
     const SEES_FIRST_STATEMENT: bool = true;
     /// Whether the store can find the SQLSTATE if the handler's error type hides the client's.
@@ -29,6 +32,7 @@ pub(crate) struct TokioPostgres;
 
 impl Driver for TokioPostgres {
     type Store = PostgresStore;
+    const USABLE_CONNECTIONS: usize = POOL_SIZE - 1;
 
     async fn wrap(store: PostgresStore, _: &str) -> PostgresStore {
         store

@@ -68,6 +68,13 @@ impl Schema {
         &self.0.address
     }
 
+    /// Returns the configuration of a user whose own idle timeout is shorter than a handler's time limit.
+    pub(crate) fn config_with_idle_timeout(&self, timeout: &str) -> PostgresConfigBuilder {
+        let sign = if self.0.address.contains('?') { '&' } else { '?' };
+        let options = format!("options=-c%20idle_in_transaction_session_timeout%3D{timeout}");
+        self.config_at(&format!("{}{sign}application_name={}&{options}", self.0.address, self.0.schema))
+    }
+
     /// Returns the configuration for this schema at another address.
     pub(crate) fn config_at(&self, address: &str) -> PostgresConfigBuilder {
         PostgresConfig::builder(address).schema(&self.0.schema)

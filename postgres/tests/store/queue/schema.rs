@@ -48,6 +48,10 @@ async fn missing_queue_privileges_are_named_and_no_others_are_needed() {
         pool.close().await;
     }
     schema.run(sequences).await;
+    schema.run("REVOKE DELETE ON @.old_queue_reserved FROM @_user").await;
+    assert_misuse(store.look().await, "`queue_reserved`");
+    schema.run(tables).await;
+    store.look().await.unwrap();
     store.push(vec![entry(1, "a")]).await.unwrap();
     assert_eq!(drain(&store).await, ["a"]);
     schema.run("REVOKE INSERT ON @.old_queue_ready FROM @_user").await;

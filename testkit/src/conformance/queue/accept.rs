@@ -12,8 +12,6 @@ use super::{Fixture, Harness, MINUTE, body_texts, dead_letter_verdict, entry, wa
 use crate::conformance::Bounds;
 use crate::conformance::fixture::{completion, expect_acquired, fingerprint_of, key, retryable_failure};
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::queue_accept::*;
 
 fn request(id: &str) -> AcceptRequest {
     AcceptRequest {

@@ -9,8 +9,6 @@ use super::{
     Fixture, Harness, MINUTE, body_texts, dead_letter_verdict, entry, history, name, text, wait_verdict,
 };
 use crate::conformance::optional::not_applicable;
-#[doc(hidden)]
-pub use crate::released_names::queue_dead::*;
 
 /// A dead letter retains the whole message, its reason and its history. Later entries with its ordering key can be
 /// taken.

@@ -1,7 +1,6 @@
 //! Cases for erasing the content of an outcome.
 //!
-//! A store without `erase_outcome` passes them if the call changes nothing. It does not declare that in `without`,
-//! because a list that was written for an earlier version must stay valid.
+//! A store without `erase_outcome` passes them if the call changes nothing. It need not declare that in `without`.
 
 use einmal::claim::state::{self, Change};
 use einmal::claim::{ClaimAnswer, Failing, Fence, Transition};

@@ -189,7 +189,7 @@ pub async fn placeholder_outlives_the_entry_of_its_redrive<H: Harness>(harness: 
     assert_eq!(test.blocked_count().await, 0);
 }
 
-/// Later handovers make their key due neither earlier nor later. A holder of an earlier version can run them.
+/// Later handovers make their key due neither earlier nor later. A holder of shards can run them.
 pub async fn handover_keeps_the_time_of_a_blocked_key<H: Harness>(harness: &H) {
     let test = Fixture::open_in_order(harness).await;
     let holder = test.holder().await;

@@ -5,8 +5,6 @@ use std::time::Duration;
 use einmal::store::queue::{Entry, MAX_RUN, Take, Verdict};
 
 use super::{Fixture, Harness, MINUTE, body_texts, entry, history, name, wait_verdict};
-#[doc(hidden)]
-pub use crate::released_names::queue_order::*;
 
 /// An unfinished entry is returned again unless the request skips it. A finished entry is removed permanently.
 pub async fn unfinished_entries_are_taken_again<H: Harness>(harness: &H) {

@@ -6,8 +6,6 @@ use einmal::store::queue::{Entry, QueueChanges, Verdict};
 
 use super::{Fixture, Harness, MINUTE, body_texts, entry, name, wait_verdict};
 use crate::conformance::fixture::{completion, expect_applied, expect_refused, settle_request};
-#[doc(hidden)]
-pub use crate::released_names::queue_outcome::*;
 
 async fn complete_with<H: Harness>(
     test: &Fixture<'_, H>,

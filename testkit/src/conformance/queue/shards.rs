@@ -5,8 +5,6 @@ use std::collections::HashSet;
 use einmal::store::queue::{Entry, Verdict};
 
 use super::{Fixture, Harness, LEASE, MINUTE, body_texts, dead_letter_verdict, entry, wait_verdict};
-#[doc(hidden)]
-pub use crate::released_names::queue_shards::*;
 
 /// A holder keeps its shards and their fencing tokens while it renews its leases. The next holder gets higher tokens.
 pub async fn shard_has_one_holder_at_a_time<H: Harness>(harness: &H) {

@@ -1,11 +1,9 @@
-//! The limits on a message's age in a worker: the retry period, `max_age`, and the check for late messages.
+//! The limits on a message's age in a worker: the deadline, and the check for late messages.
 
 use std::time::Duration;
 
 use einmal::claim::Phase;
-use einmal::defaults::Defaults;
 use einmal::jobs::{Job, Jobs};
-use einmal::worker::DurableRetries;
 use einmal::{
     Clock, Context, DedupStore, Delivery, Disposition, Failure, Idempotent, OnLate, Policy, Position, Scope,
     Settings, SledConfig, SledStore,
@@ -23,7 +21,7 @@ async fn open(dir: &TempDir, clock: &ManualClock, counts_downtime: bool) -> Sled
 
 /// Lets the one job fail after the store has run for `time`. Returns whether it has failed permanently.
 async fn fail(store: &SledStore, clock: &ManualClock, time: Duration, failure: fn() -> Failure) -> bool {
-    fail_with(store, clock, time, failure, DurableRetries::default()).await
+    fail_with(store, clock, time, failure, Policy::default()).await
 }
 
 async fn fail_with(
@@ -31,7 +29,7 @@ async fn fail_with(
     clock: &ManualClock,
     time: Duration,
     failure: fn() -> Failure,
-    retries: DurableRetries,
+    policy: Policy,
 ) -> bool {
     let jobs = Jobs::builder(store.clone(), "q").build().unwrap();
     let _ = jobs.in_scope(key("a").scope().clone()).enqueue(Job::new("a", "a")).await.unwrap();
@@ -42,14 +40,13 @@ async fn fail_with(
         stop.cancel();
         async move { Err::<(), _>(failure()) }
     };
-    let worker =
-        jobs.worker().with_defaults(&Defaults::RECOMMENDED).durable_retries(retries).handle(handler).unwrap();
+    let worker = jobs.worker().policy(policy).handle(handler).unwrap();
     tokio::time::timeout(MINUTE, worker.run(shutdown)).await.expect("the job never ran").unwrap();
     !matches!(store.get(&key("a")).await.unwrap().unwrap().phase, Phase::Released { .. })
 }
 
 #[tokio::test]
-async fn ignored_downtime_does_not_use_up_the_retry_period() {
+async fn ignored_downtime_does_not_use_up_the_deadline() {
     for counts in [false, true] {
         let (dir, clock) = (TempDir::new().unwrap(), ManualClock::new());
         let store = open(&dir, &clock, counts).await;
@@ -65,15 +62,16 @@ async fn ignored_downtime_does_not_use_up_the_retry_period() {
 }
 
 #[tokio::test]
-async fn job_outlasts_an_unavailable_dependency_unless_a_period_is_set() {
+async fn job_outlasts_an_unavailable_dependency_unless_a_deadline_is_set() {
     let (dir, clock) = (TempDir::new().unwrap(), ManualClock::new());
     let store = open(&dir, &clock, false).await;
     for _ in 0..6 {
         assert!(!fail(&store, &clock, DAY, || Failure::unavailable("x")).await);
     }
     assert!(!fail(&store, &clock, HOUR, || Failure::retry("x")).await, "the first error is not the last");
-    let retries = DurableRetries::default().period(DAY);
-    assert!(fail_with(&store, &clock, HOUR, || Failure::unavailable("x"), retries).await);
+    // This is also the default, but only a deadline that is set ends an outage here.
+    let policy = Policy::builder().max_age(18 * HOUR).build().unwrap();
+    assert!(fail_with(&store, &clock, HOUR, || Failure::unavailable("x"), policy).await);
 }
 
 #[tokio::test]

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use einmal::defaults::Defaults;
 use einmal::outbox::{Message, Outbox, Sender};
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
 use einmal::store::queue::{ListKind, QueueName};
@@ -43,7 +42,7 @@ fn uplink(error: Undelivered, outage: Duration) -> Uplink {
 }
 
 /// Relays three old messages, and returns how many of them became dead letters.
-async fn dead_letters(uplink: Uplink, defaults: &'static Defaults) -> usize {
+async fn dead_letters(uplink: Uplink) -> usize {
     let clock = uplink.clock.clone();
     let store = MemoryStore::new(MemoryConfig::default(), clock.shared());
     let settings = Settings::new(Scope::new("sensors").unwrap()).outbox(Outbox::new(["out"]));
@@ -53,7 +52,7 @@ async fn dead_letters(uplink: Uplink, defaults: &'static Defaults) -> usize {
     let idempotent = Idempotent::without_handler(store.clone(), settings).unwrap();
     let _ = idempotent.run_sending(&key("a"), None, send).await.unwrap();
     clock.advance(AGE);
-    let relay = Relay::builder(store.clone()).clock(clock.shared()).defaults(defaults);
+    let relay = Relay::builder(store.clone()).clock(clock.shared());
     let relay = relay.destination("out", uplink).build().unwrap();
     let task = tokio::spawn(async move { relay.run(CancellationToken::new()).await });
     let name = QueueName::new("out").unwrap();
@@ -74,27 +73,30 @@ async fn dead_letters(uplink: Uplink, defaults: &'static Defaults) -> usize {
 async fn default_age_ends_only_retries_that_keep_failing() {
     for error in [Undelivered::down("x"), Undelivered::postponed("x"), Undelivered::failed("x")] {
         for (outage, dead) in [(Duration::ZERO, 0), (2 * MINUTE, 0), (DAY, 3)] {
-            let actual = dead_letters(uplink(error.clone(), outage), &Defaults::BUILDERS).await;
+            // Only a destination with independent addresses gives up during an outage.
+            let uplink = Uplink { max_per_address: Some(4), ..uplink(error.clone(), outage) };
+            let actual = dead_letters(uplink).await;
             assert_eq!(actual, dead, "{error:?} for {outage:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn recommended_defaults_outlast_an_unavailable_uplink() {
+async fn relay_outlasts_an_unavailable_uplink() {
     for error in [Undelivered::down("x"), Undelivered::postponed("x")] {
-        assert_eq!(dead_letters(uplink(error, 20 * MINUTE), &Defaults::RECOMMENDED).await, 0);
+        assert_eq!(dead_letters(uplink(error, 20 * MINUTE)).await, 0);
     }
 }
 
 #[tokio::test]
-async fn recommended_defaults_give_up_at_a_deadline_a_refusal_or_a_lost_address() {
-    let policy = DeliveryPolicy { max_age: 3 * DAY, ..DeliveryPolicy::default() };
+async fn relay_gives_up_at_a_deadline_a_refusal_or_a_lost_address() {
+    // This is also the default age, but a value that is set is a deadline.
+    let policy = DeliveryPolicy { max_age: Some(7 * DAY), ..DeliveryPolicy::default() };
     for uplink in [
         Uplink { policy, ..uplink(Undelivered::down("x"), Duration::ZERO) },
         uplink(Undelivered::failed("x"), DAY),
         Uplink { max_per_address: Some(4), ..uplink(Undelivered::postponed("x"), DAY) },
     ] {
-        assert_eq!(dead_letters(uplink, &Defaults::RECOMMENDED).await, 3);
+        assert_eq!(dead_letters(uplink).await, 3);
     }
 }

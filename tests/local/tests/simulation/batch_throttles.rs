@@ -250,7 +250,7 @@ fn start(
     let worker = if scenario.is_ordered { worker.order_by_key() } else { worker.lanes(Lanes::None) };
     let client = database.connect(Arc::new(Link(Arc::clone(clock))));
     let worker = match scenario.inbox {
-        Some(mode) => worker.inbox_mode(mode).build_batch_in_tx(client.with_pool(10, true), api.clone()),
+        Some(mode) => worker.inbox_mode(mode).build_batch_in_tx(client.with_pool(10), api.clone()),
         None if scenario.crash.is_some() => worker.build_batch(client, api.clone()),
         None => worker.build_batch(store.clone(), api.clone()),
     };

@@ -44,6 +44,8 @@ pub(crate) struct History {
     ever_finished: BTreeSet<usize>,
     /// How often the handler of each message has started.
     runs: BTreeMap<usize, usize>,
+    /// The messages whose latest run has snoozed.
+    pub(crate) snoozing: BTreeSet<usize>,
     dead_letters: BTreeSet<usize>,
     /// The outbox ID under which each message was delivered.
     delivered: BTreeMap<usize, String>,
@@ -123,6 +125,7 @@ pub(crate) fn on_claim(world: &World, process: Option<&Process>, claim: &Claim) 
 pub(crate) fn on_handler_start(world: &World, process: &Process, id: usize, batch: &[usize]) {
     world.log(format_args!("{process} runs m{id}"));
     *world.history.lock().unwrap().runs.entry(id).or_default() += 1;
+    world.history.lock().unwrap().snoozing.remove(&id);
     if world.scenario.inbox.is_some() {
         return;
     }
@@ -174,7 +177,8 @@ pub(crate) fn on_dead_letter(world: &World, id: usize, is_expired: bool) {
     if is_expired {
         crate::expiry::check_dead_letter(world, id);
     } else {
-        retries::check_dead_letter(world, id, history.runs.get(&id).copied().unwrap_or(0));
+        let runs = history.runs.get(&id).copied().unwrap_or(0);
+        retries::check_dead_letter(world, id, runs, history.snoozing.contains(&id));
     }
 }
 

@@ -63,7 +63,7 @@ impl Controls {
 
     pub(crate) fn limit_pool(self, client: Client) -> Client {
         let (size, usable) = self.pool;
-        if usable < size { client.with_pool(size, true) } else { client.with_own_pool(size) }
+        if usable < size { client.with_pool(size) } else { client.with_own_pool(size) }
     }
 
     pub(crate) fn apply(self, builder: WorkerBuilder<App>) -> WorkerBuilder<App> {

@@ -214,9 +214,9 @@ fn batch_workers_each_take_one_full_batch() {
 }
 
 #[test]
-fn workers_use_shards_only_while_an_earlier_version_holds_the_queue() {
+fn workers_use_shards_only_while_a_worker_without_pools_holds_the_queue() {
     simulate(0, async |pool| {
-        (0..2).for_each(|_| pool.start(pool.worker(1)));
+        (0..2).for_each(|_| pool.start(pool.worker(1).durable_retries(None)));
         sleep(SECOND).await;
         let lease = vec![(QueueName::new(pool.jobs.name()).unwrap(), 10 * SECOND)];
         pool.store.queue().unwrap().hold(Token::random(), lease).await.unwrap();

@@ -262,6 +262,7 @@ impl App {
             .pipeline(scenario.pipeline)
             .shared_tx(if scenario.inbox.is_some_and(|inbox| inbox.style == Style::Shared) { 8 } else { 1 });
         let policy = match scenario.retries {
+            Some(Ending::Expiry) => policy.max_age(60 * SECOND),
             Some(_) => policy,
             None => policy.max_attempts(3).backoff(Backoff { max: 4 * SECOND, ..Backoff::default() }),
         };
@@ -271,7 +272,7 @@ impl App {
             .controls
             .apply(WorkerBuilder::new(self.clone(), config))
             .policy(policy.build().unwrap())
-            .durable_retries(scenario.retries.map(Ending::settings))
+            .durable_retries(scenario.retries.map(|_| einmal::worker::DurableRetries::default()))
             .pause_switch(self.process.pause.clone());
         if scenario.has_outbox {
             builder = builder.outbox(Outbox::new(["out"]));
@@ -333,7 +334,10 @@ impl App {
                 Behaviour::AlwaysFails if !outages.is_bug_fixed => Err(Failure::retry("it always fails")),
                 Behaviour::FailsSometimes if is_durable && world.now() < FAULT_PHASE && world.chance(60) => {
                     Err(match world.pick(0..4) {
-                        0 => Failure::snooze(world.millis(0..20_000)),
+                        0 => {
+                            world.history.lock().unwrap().snoozing.insert(id);
+                            Failure::snooze(world.millis(0..20_000))
+                        }
                         1 => Failure::retry_after(world.millis(0..20_000)),
                         2 if id.is_multiple_of(2) => return Err(Failure::unavailable("its tenant is down")),
                         2 => Failure::unavailable("its tenant is down"),

@@ -1,7 +1,7 @@
 //! The runs with durable retries, in which the order of each key replaces that of a lane. These rules apply too:
 //!
 //! - A delivery without an outcome is settled only once its message is in the store's queue.
-//! - A message is dead-lettered only if it is rejected, or has failed five times and its retry period has ended.
+//! - A message is dead-lettered only if it is rejected, or has reached its deadline and then snoozes or has had five tries.
 //! - While a bug lasts, all messages complete that are not behind it, and new messages of other keys are not delayed.
 //! - Once the bug is fixed, the rest completes without an operator.
 
@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use einmal::claim::Fence;
 use einmal::store::queue::EntryId;
-use einmal::worker::DurableRetries;
 use tokio::time::sleep;
 
 use crate::broker::{Behaviour, Message, PARTITIONS};
@@ -30,7 +29,7 @@ pub(crate) enum Ending {
     Deployment,
     /// The cause disappears by itself.
     Recovery,
-    /// A short retry period ends.
+    /// The messages reach a short deadline.
     Expiry,
 }
 
@@ -39,20 +38,17 @@ impl Ending {
         [Self::Deployment, Self::Recovery, Self::Deployment, Self::Expiry, Self::Deployment]
             [(seed % 5) as usize]
     }
-
-    pub(crate) fn settings(self) -> DurableRetries {
-        let default = DurableRetries::default();
-        if self == Self::Expiry { default.period(60 * SECOND) } else { default }
-    }
 }
 
 pub(crate) fn is_stored(world: &World, id: usize) -> bool {
     world.has_entry(EntryId::named(&checks::key_of(id), Fence::default(), "einmal:job"))
 }
 
-pub(crate) fn check_dead_letter(world: &World, id: usize, runs: usize) {
+pub(crate) fn check_dead_letter(world: &World, id: usize, runs: usize, has_snoozed: bool) {
     let is_rejected = world.broker.lock().unwrap().messages[id].behaviour == Behaviour::IsRejected;
-    if !is_rejected && world.scenario.retries.is_some_and(|ending| ending != Ending::Expiry || runs < 5) {
+    let has_tries_left = runs < 5 && !has_snoozed;
+    if !is_rejected && world.scenario.retries.is_some_and(|ending| ending != Ending::Expiry || has_tries_left)
+    {
         world.violation(format!("m{id} is dead-lettered too early, after {runs} runs"));
     }
 }

@@ -14,7 +14,7 @@ use einmal_test_support::hooks::Hooks;
 use tokio::time::sleep;
 
 use crate::checks;
-use crate::process::Process;
+use crate::process::{Process, SCOPE};
 use crate::world::World;
 
 /// The longest time for which the network delays a request.
@@ -66,6 +66,8 @@ async fn claim(
     let responses = world.store.claim_many(requests).await;
     for response in responses.iter().flatten() {
         match response {
+            // The worker also claims an internal key, to store when a message's deadline began.
+            ClaimAnswer::Acquired(claim) if claim.key.scope().as_str() != SCOPE => {}
             ClaimAnswer::Acquired(claim) => checks::on_claim(world, process, claim),
             // Waiting for another process or for a backoff is correct, so it counts as progress.
             ClaimAnswer::InProgress { .. } | ClaimAnswer::NotYet { .. } => {

@@ -188,7 +188,7 @@ async fn full_backlog_refuses_new_work_and_drops_no_outcome() {
     let result = Reply::bytes(vec![0; 1 << 20]);
     let work = async |number: usize| {
         let work = async |_| Ok::<_, Failure>(result.clone().into());
-        idempotent.run_claimed(&key(&number.to_string()), None, work).await
+        idempotent.run_claimed_with_steps(&key(&number.to_string()), None, |claim, _| work(claim)).await
     };
     for number in 0..RESULTS {
         assert!(

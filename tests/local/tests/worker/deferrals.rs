@@ -1,6 +1,6 @@
 //! Tests that `Failure::unavailable` and `Failure::snooze` count no attempt, and end at the policy's maximum age.
 
-mod runs_of_failures;
+mod deadline;
 
 use einmal::jobs::{Job, Jobs};
 use einmal::worker::Lanes;

@@ -290,7 +290,7 @@ async fn message_that_was_rejected_whole_is_split_by_a_redrive() {
 async fn split_keeps_each_event_that_cannot_run_as_a_dead_letter() {
     let scene = Scene::new(Faults::default());
     let by_number = || Identify::new([IdSource::json_pointer("/n")]);
-    let running = scene.start(scene.arrays(Lanes::None).identify(by_number()));
+    let running = scene.start(scene.rig.builder(Lanes::None).identify(by_number()).format(JsonArray));
     let foreign = record(0, r#"[{"id":"a"},{"id":"b","n":"1"},{"id":"c","n":"1"}]"#);
     let (counts, remaining) = scene.redrive_with(&[foreign]).await;
     assert_eq!(scene.done_after(1).await, "b");

@@ -65,7 +65,7 @@ impl Fixture {
     }
 
     fn worker(&self) -> JobWorkerBuilder {
-        self.jobs.worker().policy(policy().build().unwrap())
+        self.jobs.worker().policy(policy().max_attempts(5).build().unwrap())
     }
 
     fn start(&self, handler: impl Handler) -> RunningJobWorker {
@@ -138,7 +138,7 @@ async fn job_does_not_expire_before_its_outcome_and_its_retention_starts_then() 
     });
     fixture.wait_until_queue_is_empty().await;
     drive(&fixture.clock, job_worker.stop()).await;
-    fixture.clock.advance(DAY - 60 * SECOND);
+    fixture.clock.advance(8 * DAY - 60 * SECOND);
     assert!(matches!(fixture.status("done").await, Some(Status::Done(_))));
     assert!(matches!(fixture.status("rejected").await, Some(Status::Failed(_))));
     assert_eq!(fixture.status("ignored").await, None);

@@ -43,10 +43,11 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(script: Script, on_unknown: OnUnknown) -> Self {
+    fn new(script: Script, on_unknown: impl Into<Option<OnUnknown>>) -> Self {
         let (clock, dead_letters, journal) =
             (ManualClock::new(), MemoryDeadLetters::default(), Journal::default());
-        let policy = policy().time_limit(100 * SECOND).on_unknown(on_unknown).build().unwrap();
+        let policy = on_unknown.into().into_iter().fold(policy(), einmal::PolicyBuilder::on_unknown);
+        let policy = policy.time_limit(100 * SECOND).build().unwrap();
         let mut settings = settings(&clock, &dead_letters).policy(policy);
         if !script.is_empty() {
             let (script, journal) = (Arc::new(Mutex::new(script)), journal.clone());
@@ -109,20 +110,22 @@ async fn recover_and_on_unknown_decide_after_each_kind_of_interruption() {
     let done = || Some(Recovered::Done(Reply::bytes("recovered")));
     // The columns are the script, the policy, the expected calls, and the expected result. Without expected calls,
     // the handler must run once and `recover` at least five times.
-    let cases: [(Script, OnUnknown, &[&str], &str); 8] = [
-        (vec![], OnUnknown::RunAgain, &["run", "run"], "ran"),
-        (vec![], OnUnknown::Park, &["run"], PARKED),
-        (vec![done()], OnUnknown::RunAgain, &["run", "recover"], "recovered"),
-        (vec![Some(Recovered::NotDone)], OnUnknown::Park, &["run", "recover", "run"], "ran"),
-        (vec![Some(Recovered::Unknown)], OnUnknown::RunAgain, &["run", "recover", "run"], "ran"),
-        (vec![Some(Recovered::Unknown)], OnUnknown::Park, &["run", "recover"], PARKED),
+    let cases: [(Script, Option<OnUnknown>, &[&str], &str); 10] = [
+        (vec![], None, &["run", "run"], "ran"),
+        (vec![Some(Recovered::Unknown)], None, &["run", "recover"], PARKED),
+        (vec![], Some(OnUnknown::RunAgain), &["run", "run"], "ran"),
+        (vec![], Some(OnUnknown::Park), &["run"], PARKED),
+        (vec![done()], Some(OnUnknown::RunAgain), &["run", "recover"], "recovered"),
+        (vec![Some(Recovered::NotDone)], Some(OnUnknown::Park), &["run", "recover", "run"], "ran"),
+        (vec![Some(Recovered::Unknown)], Some(OnUnknown::RunAgain), &["run", "recover", "run"], "ran"),
+        (vec![Some(Recovered::Unknown)], Some(OnUnknown::Park), &["run", "recover"], PARKED),
         (
             vec![None, None, done()],
-            OnUnknown::RunAgain,
+            Some(OnUnknown::RunAgain),
             &["run", "recover", "recover", "recover"],
             "recovered",
         ),
-        (vec![None], OnUnknown::RunAgain, &[], PARKED),
+        (vec![None], Some(OnUnknown::RunAgain), &[], PARKED),
     ];
     for (script, on_unknown, lines, expected_result) in cases {
         for (interruption, lanes) in INTERRUPTIONS

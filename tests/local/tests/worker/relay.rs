@@ -193,7 +193,7 @@ async fn message_is_dead_lettered_at_the_max_age_of_its_destination() {
         Undelivered::down("unavailable").retry_after(week),
     ] {
         let (clock, store, mut destination) = setup();
-        destination.policy.max_age = 600 * SECOND;
+        destination.policy.max_age = Some(600 * SECOND);
         destination.respond_with(move |_| Err(undelivered.clone()));
         send(&store, &clock, ["a", "b", "c"].map(message)).await;
         let _relay = RunningRelay::for_destination(&store, &clock, &destination);

@@ -237,7 +237,7 @@ async fn recover_and_park_need_ordinary_claims_and_refuse_deferred_fsync() {
     let recovers = || server.settings().recover(|_| async { Ok(Recovered::NotDone) });
     let parks = || server.settings().policy(policy().on_unknown(OnUnknown::Park).build().unwrap());
     for (id, settings) in
-        [("a", recovers()), ("b", parks()), ("c", settings(&server.clock, &server.dead_letters))]
+        [("a", recovers()), ("b", parks()), ("c", server.settings().inbox_mode(InboxMode::ClaimFirst))]
     {
         let (mut process, probe) = server.start_with(Style::Single, Lanes::Partition, settings);
         process.consume(id).await;

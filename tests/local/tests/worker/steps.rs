@@ -54,7 +54,12 @@ fn fail_first_attempt(context: &Context) -> Handled {
 
 impl Fixture {
     fn settings(&self) -> Settings {
-        outbox::outbox_settings(&self.clock).dead_letters(self.dead_letters.clone()).mode(self.mode)
+        let one_day =
+            einmal::Policy::builder().retention(std::time::Duration::from_hours(24)).build().unwrap();
+        outbox::outbox_settings(&self.clock)
+            .policy(one_day)
+            .dead_letters(self.dead_letters.clone())
+            .mode(self.mode)
     }
 
     fn start<F: Future<Output = Handled> + Send + 'static>(

@@ -22,11 +22,11 @@ use crate::jobs::RunningJobWorker;
 const QUICK: Duration = Duration::from_millis(50);
 
 #[tokio::test(start_paused = true)]
-async fn failures_of_one_key_share_the_period_and_end_in_the_brokers_dead_letter_queue() {
+async fn each_failing_message_of_a_key_has_the_deadline_from_its_first_attempt() {
     for prefix in ["bug", "down"] {
         let world = World::new(QUICK);
-        let mut running =
-            world.start(world.builder().durable_retries(DurableRetries::default().period(30 * MINUTE)));
+        let policy = Policy::builder().max_age(30 * MINUTE).build().unwrap();
+        let mut running = world.start(world.builder().policy(policy));
         let (first, second) = (format!("{prefix}1"), format!("{prefix}2"));
         [&first, &second, "good"].into_iter().for_each(|id| send(&mut running, id, "k"));
         sleep(29 * MINUTE).await;
@@ -35,22 +35,37 @@ async fn failures_of_one_key_share_the_period_and_end_in_the_brokers_dead_letter
         sleep(2 * MINUTE).await;
         // Probes add about 85 tries.
         assert!((90..=102).contains(&world.calls(&first).len()), "{:?}", world.calls(""));
-        assert_eq!((world.calls(&second).len(), world.dead_letters.published().len()), (5, 2));
+        sleep(28 * MINUTE).await;
+        assert_eq!((world.dead_letters.published().len(), world.completed().len()), (1, 0));
+        sleep(2 * MINUTE).await;
+        assert_eq!(world.dead_letters.published().len(), 2);
         assert_eq!(world.completed(), ["good"]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_messages_of_a_key_share_the_default_deadline_and_each_gets_five_tries() {
+    let world = World::new(QUICK);
+    let mut running = world.start(world.builder());
+    ["bug1", "down2", "good"].into_iter().for_each(|id| send(&mut running, id, "k"));
+    sleep((18 * 60 - 1) * MINUTE).await;
+    assert!(world.dead_letters.published().is_empty());
+    sleep(2 * MINUTE).await;
+    assert_eq!((world.calls("down2").len(), world.dead_letters.published().len()), (5, 2));
+    assert_eq!(world.completed(), ["good"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn explicit_policy_is_respected_while_other_retries_succeed() {
     let world = World::new(QUICK);
     let backoff = Backoff { initial: 20 * SECOND, factor: 1.0, max: 20 * SECOND };
-    let policy = Policy::builder().max_attempts(7).backoff(backoff).max_age(MINUTE).build().unwrap();
+    let policy = Policy::builder().max_attempts(7).backoff(backoff).max_age(2 * MINUTE).build().unwrap();
     let mut running = world.start(world.builder().policy(policy));
     ["bug", "down"].into_iter().for_each(|id| send(&mut running, id, id));
     send_many(&mut running, "flaky", 50);
     sleep(3 * MINUTE).await;
     assert_eq!((world.calls("bug").len(), world.dead_letters.published().len()), (7, 2));
-    assert!((60..=62).contains(&world.calls("down").last().unwrap().at.as_secs()));
+    assert!((120..=122).contains(&world.calls("down").last().unwrap().at.as_secs()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -395,7 +410,7 @@ async fn consumer_of_another_topic_in_the_same_scope_never_runs_a_stored_message
     for returns in [true, false] {
         let (world, mut other) = (World::new(QUICK), World::new(QUICK));
         (other.store, other.clock, other.topic) = (world.store.clone(), world.clock.clone(), "refunds");
-        let _other = other.start(other.builder().durable_retries(DurableRetries::default().period(MINUTE)));
+        let _other = other.start(other.builder().policy(Policy::builder().max_age(MINUTE).build().unwrap()));
         let mut running = world.start(world.builder());
         ["bug", "good"].into_iter().for_each(|id| send(&mut running, id, "k"));
         sleep(10 * SECOND).await;
@@ -404,6 +419,10 @@ async fn consumer_of_another_topic_in_the_same_scope_never_runs_a_stored_message
         sleep(MINUTE).await;
         let _running = returns.then(|| world.start(world.builder()));
         sleep(if returns { 3 * SECOND } else { 61 * MINUTE }).await;
+        assert!(other.dead_letters.published().is_empty(), "its short deadline is not theirs");
+        if !returns {
+            sleep(einmal::defaults::RETRY_DEADLINE).await;
+        }
         assert!(other.calls("").is_empty());
         assert_eq!(
             (world.completed().len(), other.dead_letters.published().len()),

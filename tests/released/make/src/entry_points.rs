@@ -73,7 +73,7 @@ async fn layer<S: DedupStore + Clone>(store: &S, effects: &Arc<AtomicUsize>) -> 
             let response = Response::builder().status(201).header("location", "/payments/1");
             let response = response.header("content-type", "text/plain; charset=utf-8");
             let text = format!("bezahlt: {} €", String::from_utf8_lossy(&order));
-            Ok::<_, http::Error>(response.body(Full::new(Bytes::from(text)))?)
+            response.body(Full::new(Bytes::from(text)))
         }
     });
     let layer = IdempotencyLayer::builder(store.clone())

@@ -76,7 +76,8 @@ fn configure<A: Adapter>(builder: WorkerBuilder<A>) -> Result<WorkerBuilder<A>> 
         .format(JsonArray)
         .identify(Identify::new([IdSource::json_pointer("/id")]))
         .policy(policy()?)
-        .durable_retries(DurableRetries::default().period(TEN_YEARS / 2).dead_letter_holds_key(true)))
+        .policy(einmal::Policy::builder().max_age(TEN_YEARS / 2).build()?)
+        .durable_retries(DurableRetries::default().dead_letter_holds_key(true)))
 }
 
 async fn handle(context: Context, version: &'static str, effects: Effects) -> Result<(), Failure> {

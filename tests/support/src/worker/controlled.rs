@@ -49,8 +49,12 @@ pub fn unavailable() -> Failure {
 }
 
 impl Rig {
+    /// Returns a builder without durable retries or a circuit breaker, so that a test turns on what it examines.
     pub fn builder(&self, lanes: Lanes) -> WorkerBuilder<Self> {
-        WorkerBuilder::new(self.clone(), WorkerConfig::default()).lanes(lanes)
+        let builder = WorkerBuilder::new(self.clone(), WorkerConfig::default());
+        let builder =
+            if lanes == Lanes::Partition { builder.strict_partition_order() } else { builder.lanes(lanes) };
+        builder.durable_retries(None).circuit_breaker(None)
     }
 
     pub fn store(&self) -> MemoryStore {

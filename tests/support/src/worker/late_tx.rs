@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use einmal::adapt::{AttemptTimer, Running};
 use einmal::claim::Claim;
-use einmal::{Context, Effect, Failure, InTx, Reply, Run, TxHandler};
+use einmal::{Context, Failure, InTx, Reply, Run, TxHandler};
 
 use super::Journal;
 use crate::database::{Client, Tx};
@@ -24,10 +24,6 @@ impl LateTx {
 
 #[async_trait]
 impl Run for LateTx {
-    async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
-        self.inner.run(context, claim).await
-    }
-
     fn run_within<'a>(
         &'a self,
         context: Context,

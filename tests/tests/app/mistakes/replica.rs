@@ -7,8 +7,8 @@ use std::time::Duration;
 use einmal::store::queue::{ListKind, QueueName};
 use einmal_amqp::Queues;
 use einmal_app::{
-    Consumer, DedupStore, Kafka, Lanes, MemoryStore, MessageId, Mqtt, Nats, RabbitMq, Service, Source, Sqs,
-    handler, store,
+    Consumer, DedupStore, Kafka, MemoryStore, MessageId, Mqtt, Nats, RabbitMq, Service, Source, Sqs, handler,
+    store,
 };
 use einmal_test_support::clock::SkippingClock;
 use einmal_test_support::example::Worker;
@@ -106,7 +106,7 @@ impl Setup {
         let consumer =
             if self.has(Choice::IdHeader) { consumer.id_header("id") } else { consumer.id_at("/id") };
         let consumer = if self.has(Choice::OrderByKey) { consumer.order_by_key() } else { consumer };
-        let consumer = if self.has(Choice::OrderAll) { consumer.lanes(Lanes::Partition) } else { consumer };
+        let consumer = if self.has(Choice::OrderAll) { consumer.strict_partition_order() } else { consumer };
         // The other stores ask for this choice, because they can lose a waiting message.
         let is_embedded = matches!(self.store.0, Store::Sled | Store::Fjall);
         let consumer = if is_embedded { consumer } else { consumer.durable_retries(None) };

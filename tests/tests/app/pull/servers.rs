@@ -13,7 +13,6 @@ use crate::common::TIMEOUT;
 
 pub(crate) trait Broker: Sized {
     type Source: Source;
-    const RETENTION_DAYS: u64;
     /// The suffix of a queue that retains the order of its messages.
     const ORDERED: &str;
 
@@ -44,7 +43,6 @@ pub(crate) struct NatsServer(nats::Server, jetstream::Context);
 
 impl Broker for NatsServer {
     type Source = NatsStream;
-    const RETENTION_DAYS: u64 = 8;
     const ORDERED: &str = "-ordered";
 
     async fn start() -> Option<Self> {
@@ -60,7 +58,11 @@ impl Broker for NatsServer {
 
     fn consumer(&self, queue: &str) -> Consumer<NatsStream> {
         let consumer = Nats::new(self.0.address()).subscribe(queue, "ledger");
-        if queue.ends_with(Self::ORDERED) { consumer.order_by_subject() } else { consumer }
+        if queue.ends_with(Self::ORDERED) {
+            consumer.configure(|builder| builder.lanes(einmal_app::Lanes::Key))
+        } else {
+            consumer
+        }
     }
 
     fn destination(&self, queue: &str) -> impl Destination + use<> {
@@ -87,7 +89,6 @@ pub(crate) struct ElasticMq(String);
 
 impl Broker for ElasticMq {
     type Source = SqsQueue;
-    const RETENTION_DAYS: u64 = 5;
     const ORDERED: &str = ".fifo";
 
     async fn start() -> Option<Self> {

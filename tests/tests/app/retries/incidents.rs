@@ -159,7 +159,7 @@ async fn failures_delay_only_their_subjects_on_nats() {
     client.set_timeout(TIMEOUT);
     let stream = jetstream::stream::Config { subjects: vec!["events.*".into()], .."events".into() };
     client.create_stream(stream).await.unwrap();
-    let consumer = || Nats::new(server.address()).subscribe("events", "ledger").order_by_subject();
+    let consumer = || Nats::new(server.address()).subscribe("events", "ledger").order_by_key();
     run(Order::PerKey, consumer, async |numbers| {
         for (id, key) in numbers.map(id_and_key) {
             let mut headers = async_nats::HeaderMap::new();

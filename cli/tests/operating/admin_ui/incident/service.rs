@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
-use einmal::worker::{Adapter, Chosen, DurableRetries, Lanes, Worker, WorkerBuilder, WorkerConfig};
+use einmal::worker::{Adapter, Chosen, DurableRetries, Worker, WorkerBuilder, WorkerConfig};
 use einmal::{
     Clock, Context, Delivery, Failure, InvalidSetting, Position, Settings, SledConfig, SledStore,
     SystemClock, Timestamp,
@@ -142,7 +142,7 @@ fn worker(
     // All failures of the past hour are permanent, so only the live worker has anything to retry.
     let retries = (minutes_ago == 0).then(DurableRetries::default);
     WorkerBuilder::new(Payments, WorkerConfig::default())
-        .lanes(Lanes::Key)
+        .order_by_key()
         .durable_retries(retries)
         .clock(Arc::new(PastClock { minutes_ago }))
         .build(store.clone(), handler)

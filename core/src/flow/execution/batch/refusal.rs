@@ -66,7 +66,7 @@ impl Refusal {
         batch_slot: Option<&mut BatchSlot>,
     ) -> Next {
         let Some(first) = batch.first() else { return Next::Wait };
-        let BatchState { searches, window } = &flow.batches;
+        let BatchState { searches, window, .. } = &flow.batches;
         let now = flow.clock.monotonic();
         let call_time = now.saturating_sub(self.began);
         let keys = self.check_keys(flow, batch);

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::clock::jittered;
+use crate::defaults::RETRY_DEADLINE;
 use crate::flow::execution::recover;
 use crate::flow::{AttemptError, Flow, Lease};
 use crate::outcome::FailReason;
@@ -11,14 +12,16 @@ use crate::outcome::FailReason;
 /// How long the message is left to other workers. It grows with the blocked keys, which limits the store's load.
 const MIN_DELAY: Duration = Duration::from_secs(10);
 const DELAY_PER_KEY: Duration = Duration::from_millis(10);
-/// The time after the retry period in which the message's own consumer makes its last tries.
+/// The time after the deadline in which the message's own consumer makes its last tries.
 const GRACE: Duration = Duration::from_secs(3600);
 
 /// Returns how the attempt ends if the message is another consumer's.
 pub(in crate::flow) fn check(flow: &Flow, lease: &Lease) -> Option<AttemptError> {
     let entry = lease.held.queued.as_ref().filter(|entry| entry.has_other_source)?;
-    if entry.age() >= flow.retries.unwrap_or_default().period.saturating_add(GRACE) {
-        let reason = "no consumer of its topic or queue has finished it within the retry period";
+    // A short deadline of this consumer says nothing about the other's.
+    let deadline = flow.retries.durable_limits.deadline.max(RETRY_DEADLINE);
+    if entry.age() >= deadline.saturating_add(GRACE) {
+        let reason = "no consumer of its topic or queue has finished it before its deadline";
         return Some(recover::permanent_failure(FailReason::Parked(reason.to_owned())));
     }
     let now = flow.clock.monotonic();

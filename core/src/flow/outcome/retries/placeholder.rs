@@ -39,6 +39,6 @@ pub(crate) fn is_needed(settled: &Settled) -> bool {
 
 impl Flow {
     pub(crate) fn dead_letter_holds_key(&self) -> bool {
-        self.retries.is_some_and(|retries| retries.dead_letter_holds_key)
+        self.retries.durable.is_some_and(|retries| retries.dead_letter_holds_key)
     }
 }

@@ -4,144 +4,79 @@
 
 use std::time::Duration;
 
-use super::DurableRetries;
+use super::resolve::RetryLimits;
 use crate::claim::{Claim, Failing, Rules};
 use crate::clock::jittered;
 use crate::error::ErrorChain;
 use crate::flow::outcome::deferral;
-use crate::flow::{AttemptError, Flow, Lease};
-use crate::policy::{Backoff, Field, Policy};
+use crate::flow::{AttemptError, Flow, Lease, Message};
+use crate::policy::Backoff;
 use crate::queue_format::history;
 use crate::store::queue::{History, UNTIL_OUTCOME};
 use crate::store::queued_entry::{EntryKind, QueuedEntry};
 
 pub(crate) const BACKOFF: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(600));
-/// A message gets this many tries even if it has spent the period behind others.
+/// A message gets this many tries even if it has reached its deadline before them.
 const MIN_TRIES: u32 = 5;
 /// From this retry on, delays are stretched, so that all blocked keys together retry once per `RETRY_INTERVAL`.
 const FIRST_STRETCHED_RETRY: u32 = 3;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_STRETCH: Duration = Duration::from_secs(3600);
-/// With a lower `max_attempts`, the starts of one deployment could use up a message's attempts.
-const MIN_ATTEMPTS_TO_WAKE: u32 = 10;
-/// The highest limit that every store can represent.
-const UNLIMITED: u32 = i32::MAX.cast_unsigned();
 
-/// Returns the durable retries that apply to a message from `entry`, or else from a broker.
-pub(in crate::flow) fn retries_of(flow: &Flow, entry: Option<&QueuedEntry>) -> Option<DurableRetries> {
+/// Returns whether a message from `entry`, or else from a broker, has durable retries.
+pub(in crate::flow) fn is_durable(flow: &Flow, entry: Option<&QueuedEntry>) -> bool {
     match entry.map(|entry| entry.kind) {
-        None | Some(EntryKind::Job) => flow.retries,
+        None | Some(EntryKind::Job) => flow.retries.durable.is_some(),
         // The setting may have been turned off since. The policy's limit would then dead-letter it without a try.
-        Some(EntryKind::Stored) => Some(flow.retries.unwrap_or_default()),
+        Some(EntryKind::Stored) => true,
         // A redrive waits for its outcomes, and an operator waits for the redrive.
-        Some(EntryKind::Redriven) => None,
+        Some(EntryKind::Redriven) => false,
     }
+}
+
+pub(in crate::flow) fn limits(flow: &Flow, entry: Option<&QueuedEntry>) -> RetryLimits {
+    if is_durable(flow, entry) { flow.retries.durable_limits } else { flow.retries.plain_limits }
 }
 
 /// Returns the rules of a claim request.
 pub(in crate::flow) fn request_rules(flow: &Flow, entry: Option<&QueuedEntry>) -> Rules {
     let mut rules = flow.policy.rules();
-    let is_durable = retries_of(flow, entry).is_some();
-    if is_durable && !flow.policy.is_set(Field::MaxAttempts) {
-        rules.max_failures = UNLIMITED;
-    }
+    rules.max_failures = limits(flow, entry).max_attempts;
     if let Some(entry) = entry {
         rules.retention = UNTIL_OUTCOME;
         // A job without a history has no due time in the queue yet.
-        if is_durable && (entry.kind == EntryKind::Stored || *entry.history() != History::default()) {
+        let has_due_time = entry.kind == EntryKind::Stored || *entry.history() != History::default();
+        if has_due_time && is_durable(flow, Some(entry)) {
             rules.max_delay = Duration::ZERO;
         }
     }
     rules
 }
 
-/// Sets the rules with which a granted claim stores its failure.
-pub(in crate::flow) fn set_failure_rules(flow: &Flow, entry: Option<&QueuedEntry>, claim: &mut Claim) {
-    let Some(retries) = retries_of(flow, entry) else { return };
+/// Sets the rules with which a granted claim stores the failure of `message`.
+pub(in crate::flow) fn set_failure_rules(flow: &Flow, message: &Message, claim: &mut Claim) {
+    let entry = message.queued().map(|entry| &**entry);
+    if message.is_retried_by_caller && !is_durable(flow, entry) {
+        return;
+    }
     claim.rules.max_delay = flow.policy.rules().max_delay;
-    // An outage may have used up the period and the tries, and the first error after it must not be the last.
-    let has_failed_enough = claim.counters.failures >= MIN_TRIES - 1 || !outlasts_outages(flow, entry);
-    if has_period(flow, retries) && has_failed_enough && is_last_try(flow, retries, entry, claim) {
+    // An outage may have used up the deadline and the tries, and the first error after it must not be the last.
+    let has_failed_enough = claim.counters.failures >= MIN_TRIES - 1 || !limits(flow, entry).outlasts_outages;
+    if has_failed_enough && is_last_try(flow, entry, claim) {
         claim.rules.max_failures = claim.counters.failures.saturating_add(1);
     }
 }
 
-/// A `max_attempts` that the user has set turns the default period off.
-fn has_period(flow: &Flow, retries: DurableRetries) -> bool {
-    !flow.policy.is_set(Field::MaxAttempts) || retries.period != DurableRetries::default().period
+/// Returns whether the message has reached its deadline, and is in at least its fifth try.
+pub(in crate::flow) fn is_last_try(flow: &Flow, entry: Option<&QueuedEntry>, claim: &Claim) -> bool {
+    let age = || deferral::age_of_claim(&*flow.clock, flow.client.store.timeline(), entry, claim);
+    failed_tries(entry, claim) >= MIN_TRIES - 1 && age() >= limits(flow, entry).deadline
 }
 
-/// Returns whether `entry` counts only its failures since the last snooze, once it has waited for another `delay`.
-///
-/// A `max_age` says that the message may outlive the period. Within the period, the count must keep growing, because it
-/// drives the backoff.
-fn counts_since_snooze(flow: &Flow, entry: &QueuedEntry, delay: Duration) -> bool {
-    let Some(retries) = retries_of(flow, Some(entry)) else { return false };
-    flow.policy.is_set(Field::MaxAge)
-        && has_period(flow, retries)
-        // The history of such an entry does not count its failures.
-        && !entry.has_other_source
-        && entry.age().saturating_add(delay) >= retries.period
-}
-
-/// Lets a handler's snooze of `delay` end a run of failures. The record's count stays, for `max_attempts`.
-pub(in crate::flow) fn record_snooze(flow: &Flow, lease: &Lease, delay: Duration) {
-    if let Some(entry) = lease.held.queued.as_deref()
-        && counts_since_snooze(flow, entry, delay)
-    {
-        entry.history().failures = 0;
-    }
-}
-
-/// Returns whether the message waits in the store, and has done so for too long to wait for a dependency again. Returns
-/// `None` if `max_age` decides that.
-pub(in crate::flow) fn has_period_ended(flow: &Flow, lease: &Lease) -> Option<bool> {
-    let entry = Some(lease.held.queued.as_deref()?);
-    let retries = retries_of(flow, entry).filter(|_| !flow.policy.is_set(Field::MaxAge))?;
-    Some(is_last_try(flow, retries, entry, lease.claim()))
-}
-
-/// Returns whether the message waits for an unavailable dependency without a limit. An embedded store may be on a device
-/// where nobody can redrive it.
-pub(in crate::flow) fn outlasts_outages(flow: &Flow, entry: Option<&QueuedEntry>) -> bool {
-    flow.defaults.outlasts_outages
-        && flow.client.store.timeline().is_some()
-        && !flow.policy.is_set(Field::MaxAge)
-        && retries_of(flow, entry).is_some_and(|retries| retries.period == DurableRetries::default().period)
-}
-
-fn is_last_try(flow: &Flow, retries: DurableRetries, entry: Option<&QueuedEntry>, claim: &Claim) -> bool {
-    let age = || match (entry, flow.client.store.timeline()) {
-        (Some(entry), _) => entry.age(),
-        (None, Some(timeline)) => timeline.age_of(claim.first_at),
-        (None, None) => flow.clock.wall().since(claim.first_at),
-    };
-    failed_tries(flow, entry, claim) >= MIN_TRIES - 1 && age() >= retries.period
-}
-
-fn failed_tries(flow: &Flow, entry: Option<&QueuedEntry>, claim: &Claim) -> u32 {
-    let Some(entry) = entry else { return claim.counters.failures };
-    let in_history = entry.history().failures;
-    if counts_since_snooze(flow, entry, Duration::ZERO) {
-        in_history
-    } else {
-        in_history.max(claim.counters.failures)
-    }
-}
-
-/// The test harness replaces the default with a short backoff, which does not count as set.
-fn has_own_backoff(policy: &Policy) -> bool {
-    policy.is_set(Field::Backoff) || policy.backoff().initial != BACKOFF.initial
-}
-
-/// Returns whether the start of a worker makes failed messages due.
-pub(crate) const fn wakes_at_start(policy: &Policy) -> bool {
-    !policy.is_set(Field::MaxAttempts) || policy.rules().max_failures >= MIN_ATTEMPTS_TO_WAKE
-}
-
-/// Returns whether probes and successful retries make failed messages due.
-pub(crate) fn wakes_early(policy: &Policy) -> bool {
-    !policy.is_set(Field::MaxAttempts) && !has_own_backoff(policy)
+/// Only an entry's history also counts the tries that found a dependency unavailable.
+fn failed_tries(entry: Option<&QueuedEntry>, claim: &Claim) -> u32 {
+    let in_history = entry.map_or(0, |entry| entry.history().failures);
+    in_history.max(claim.counters.failures)
 }
 
 /// The next try of a message.
@@ -159,10 +94,12 @@ pub(in crate::flow) fn next_try(
     attempt_error: &mut AttemptError,
 ) -> Option<NextTry> {
     let entry = lease.held.queued.as_deref();
-    let policy = &flow.policy;
-    let retries = retries_of(flow, entry).filter(|_| !entry.is_some_and(|entry| entry.has_other_source))?;
+    if !is_durable(flow, entry) || entry.is_some_and(|entry| entry.has_other_source) {
+        return None;
+    }
+    let RetryLimits { deadline, outlasts_outages, .. } = flow.retries.durable_limits;
     let earlier = entry.map(|entry| entry.history().clone()).unwrap_or_default();
-    let tries = failed_tries(flow, entry, lease.claim()).saturating_add(1);
+    let tries = failed_tries(entry, lease.claim()).saturating_add(1);
     let postponed = earlier.postponed.saturating_add(1);
     let backoff = |limit| backoff(flow, tries, deferral::age(&*flow.clock, lease), limit);
     let (delay, postponed, error) = match attempt_error {
@@ -177,19 +114,17 @@ pub(in crate::flow) fn next_try(
             });
         }
         AttemptError::Unavailable { delay, error } => {
+            // Without an entry, nothing has counted these tries, so the delay follows from the age.
             if entry.is_some() {
-                // Without an entry, nothing has counted these tries, so the delay follows from the age.
-                let limit = if policy.is_set(Field::MaxAge) { policy.max_age() } else { retries.period };
-                *delay = backoff(if outlasts_outages(flow, entry) { Duration::MAX } else { limit });
+                *delay = backoff(if outlasts_outages { Duration::MAX } else { deadline });
             }
             (*delay, 0, error.clone())
         }
         AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, error } => {
             match requested_delay {
-                Some(requested) => *delay = (*requested).min(retries.period.max(policy.rules().max_delay)),
-                None if has_own_backoff(policy) => {}
-                None if policy.is_set(Field::MaxAttempts) => *delay = backoff(Duration::MAX),
-                None => *delay = backoff(retries.period),
+                Some(requested) => *delay = (*requested).min(deadline.max(flow.policy.rules().max_delay)),
+                None if flow.retries.has_own_backoff => {}
+                None => *delay = backoff(deadline),
             }
             (*delay, requested_delay.map_or(0, |_| postponed), error.as_ref().map(ErrorChain::shortened))
         }
@@ -205,7 +140,7 @@ pub(in crate::flow) fn next_try(
     })
 }
 
-/// Returns the delay after `tries` failed tries, of a message whose period ends when its `age` reaches `limit`.
+/// Returns the delay after `tries` failed tries, of a message whose retries end when its `age` reaches `limit`.
 fn backoff(flow: &Flow, tries: u32, age: Duration, limit: Duration) -> Duration {
     // Early tries, as at each start of a rollout, must not give a recent failure the delays of an old one.
     let ceiling = BACKOFF.ceiling(tries).min(age.saturating_mul(2).saturating_add(BACKOFF.initial));

@@ -61,11 +61,8 @@ impl Caller for LaneCaller<'_, '_> {
         {
             blocked.record_failure(self.shared);
         }
-        if let Some(AttemptError::Failed { failing: Failing::Retry { delay }, requested_delay, .. }) = failure
-        {
+        if let Some(AttemptError::Failed { failing: Failing::Retry { .. }, .. }) = failure {
             self.streak.record_failure(self.shared, self.position);
-            *delay =
-                requested_delay.unwrap_or_else(|| self.streak.cap_backoff(*delay, &self.shared.flow.policy));
         }
         self.pipeline.drain_to(0).await
     }

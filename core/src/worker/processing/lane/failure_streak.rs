@@ -1,13 +1,10 @@
 //! Detects consecutive failing messages in a lane. Each blocks the lane for all of its backoffs. A thousand of them
 //! can block it for hours, although no single message is in flight for long enough to count as stalled.
 
-use std::time::Duration;
-
 use crate::dead_letter::DeadLetterReason;
 use crate::flow::disposition::Settled;
 use crate::message::delivery::Position;
 use crate::outcome::FailReason;
-use crate::policy::Policy;
 use crate::worker::Shared;
 use crate::worker::intake::budget::{BlockCause, Hold};
 
@@ -32,23 +29,14 @@ impl FailureStreak {
         // A loop that awaits each call has only one message in flight, whatever its lanes are.
         let remedy = match shared.flow.is_own_loop {
             true => "`durable_retries` without a strict order",
-            false => "`order_by_key()` or `Lanes::Key`",
+            false => "`order_by_key()`",
         };
         let reason = format!(
             "{} in a row failed, up to {position}, and each blocks the messages behind it until it is dead-lettered: \
-             fix the error, or shorten the waits with the policy's `fail_fast`; if the blocked messages have other \
-             keys than the failing ones, {remedy} lets them pass",
+             fix the error; if the blocked messages have other keys than the failing ones, {remedy} lets them pass",
             self.exhausted.saturating_add(1)
         );
         self.issue = Some(shared.budget.hold(BlockCause::Failures).with_reason(reason));
-    }
-
-    /// Applies the policy's `fail_fast` cap to `backoff`.
-    pub(super) fn cap_backoff(&self, backoff: Duration, policy: &Policy) -> Duration {
-        match policy.fail_fast() {
-            Some((after, max)) if self.exhausted >= after => backoff.min(max),
-            _ => backoff,
-        }
     }
 
     pub(super) fn record_settled(&mut self, settled: &Settled) {

@@ -75,6 +75,7 @@ impl QueueSource<'_> {
             ticket: taken.insert(place.number, run.closing.clone(), is_first.then_some(now)),
             retention: self.shared.flow.policy.rules().retention,
             taken: (now, age),
+            initial_wait: Default::default(),
         });
         let ack = QueueAck {
             in_flight: Arc::clone(&self.in_flight),

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::support::{Fixture, QUEUE_TYPES, program};
-use crate::worker::{ledger, lines};
+use crate::worker::{Metrics, ledger, lines};
 
 #[test]
 fn each_payment_is_booked_once_even_if_all_are_produced_again() {
@@ -22,13 +22,23 @@ fn each_payment_is_booked_once_even_if_all_are_produced_again() {
         assert!(rejected > 0, "no payment is invalid: {produced}");
         let mut worker = fixture.start(&["--fail-rate", "5", "--attempts", "50", "--backoff", "10ms"]);
         fixture.until_queue_is_consumed(&mut worker);
+        // A message that has moved into the store is received from there once more.
+        let stored = |page: &Metrics| page.sum("einmal_answered_total", "answer=\"not_yet\"");
+        worker.until("the retries from the store", |worker| {
+            let page = worker.metrics();
+            page.finished_deliveries() >= 3000 + stored(&page)
+        });
         assert_eq!(worker.get("/health").unwrap().0, 200);
         let page = worker.metrics();
         assert!(page.sum("einmal_runs_total", "") > 2100, "no attempt failed:\n{}", page.0);
         assert_eq!(page.sum("einmal_dead_lettered_total", "reason=\"rejected\""), rejected);
         let counts = worker.shut_down(Signal::TERM);
         page.assert_matches_counts(&counts);
-        assert_eq!((&counts["received"], &counts["ran_ok"]), (&3000.into(), &bookings.into()), "{counts}");
+        assert_eq!(
+            (page.received() - stored(&page), &counts["ran_ok"]),
+            (3000, &bookings.into()),
+            "{counts}"
+        );
         let dead_letter_queue = format!("{}.dead-letter", fixture.queue);
         assert_eq!(
             (fixture.queue_counts(&fixture.queue).0, u64::from(fixture.queue_counts(&dead_letter_queue).0)),

@@ -143,7 +143,8 @@ impl Consumer {
                 Some(Arc::new(Connection { world, process: Weak::new(), local: LocalState::default() }));
             let mut config = WorkerConfig { lanes: setup.lanes, ..WorkerConfig::default() };
             match setup.is_limited_by_pool {
-                true => store = store.with_pool(setup.handlers, /* reserves */ false),
+                // One connection is reserved for other consumers.
+                true => store = store.with_own_pool(setup.handlers + 1),
                 false => config.limits.handlers = setup.handlers,
             }
             let builder = WorkerBuilder::new(consumer.clone(), config)

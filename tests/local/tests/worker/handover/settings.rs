@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::defaults::Defaults;
 use einmal::outbox::Bound;
 use einmal::worker::{DurableRetries, Lanes, WorkerBuilder};
 use einmal::{Context, Failure, FjallConfig, FjallStore, FjallTx, Policy, Reply, TxHandler};
@@ -13,8 +12,8 @@ use super::fixture::{Scene, push};
 use crate::common::controlled::Rig;
 use crate::common::*;
 
-fn recommended(scene: &Scene) -> WorkerBuilder<Rig> {
-    WorkerBuilder::new(scene.rig.clone(), config(Lanes::Partition)).with_defaults(&Defaults::RECOMMENDED)
+fn with_defaults(scene: &Scene) -> WorkerBuilder<Rig> {
+    WorkerBuilder::new(scene.rig.clone(), config(Lanes::Partition))
 }
 
 #[async_trait]
@@ -29,7 +28,7 @@ async fn store_on_disk_takes_messages_over_by_default_also_from_a_shared_transac
     let (scene, directory) = (Scene::failing("a1"), tempfile::tempdir().unwrap());
     let store = FjallStore::open(FjallConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
     let policy = Policy::builder().batch(5, Duration::ZERO).shared_tx(5).build().unwrap();
-    let mut running = run(recommended(&scene).policy(policy).build_in_tx(store, scene.clone()).unwrap());
+    let mut running = run(with_defaults(&scene).policy(policy).build_in_tx(store, scene.clone()).unwrap());
     push(&mut running, "b1 a1 b2 a2 b3").await;
     with_timeout(running.source.wait_all()).await;
     let summary = running.worker.summary();
@@ -39,7 +38,7 @@ async fn store_on_disk_takes_messages_over_by_default_also_from_a_shared_transac
 #[tokio::test]
 async fn store_that_can_lose_messages_leaves_them_in_the_broker_and_names_the_setting() {
     let (scene, logs) = (Scene::failing("a1"), TraceCapture::start());
-    let mut running = scene.start(recommended(&scene));
+    let mut running = scene.start(with_defaults(&scene));
     push(&mut running, "a1").await;
     assert_eq!((scene.stored().await, running.source.settled().len()), (0, 0));
     assert_eq!(logs.messages("durable_retries(DurableRetries::default())").len(), 1);
@@ -50,7 +49,7 @@ async fn store_that_can_lose_messages_leaves_them_in_the_broker_and_names_the_se
 #[tokio::test]
 async fn strict_partition_order_waits_in_place() {
     let scene = Scene::failing("a1");
-    let mut running = scene.start(scene.builder(Lanes::Partition).lanes(Lanes::Partition));
+    let mut running = scene.start(scene.builder(Lanes::Partition).strict_partition_order());
     push(&mut running, "a1 b1").await;
     scene.rig.wait(40 * SECOND).await;
     assert_eq!((scene.stored().await, running.source.settled().len()), (0, 0));
@@ -63,7 +62,20 @@ async fn strict_partition_order_waits_in_place() {
 async fn limit_of_zero_is_refused() {
     let scene = Scene::failing("");
     let retries = DurableRetries::default().limit(Bound { messages: 0, bytes: 1 });
-    let error =
-        recommended(&scene).durable_retries(retries).build(scene.store.clone(), scene.handler()).unwrap_err();
+    let error = with_defaults(&scene)
+        .durable_retries(retries)
+        .build(scene.store.clone(), scene.handler())
+        .unwrap_err();
     assert!(error.to_string().contains("durable_retries.limit.messages"), "{error}");
+}
+
+#[tokio::test]
+async fn naming_the_default_order_leaves_durable_retries_on() {
+    let (scene, directory) = (Scene::failing("a1"), tempfile::tempdir().unwrap());
+    let store = FjallStore::open(FjallConfig::new(directory.path().join("store")).unwrap()).await.unwrap();
+    let mut running =
+        run(with_defaults(&scene).lanes(Lanes::Partition).build(store, scene.handler()).unwrap());
+    push(&mut running, "a1 b1").await;
+    with_timeout(running.source.wait_all()).await;
+    assert_eq!(scene.done(), "b1");
 }

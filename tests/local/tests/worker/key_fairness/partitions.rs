@@ -121,7 +121,7 @@ impl Fixture {
                 let client = Database::new(app.clock.shared(), store).connect(Arc::new(Direct));
                 builder
                     .policy(Policy::builder().shared_tx(shared).build().unwrap())
-                    .build_in_tx(client.with_pool(10, true), app.clone())
+                    .build_in_tx(client.with_pool(10), app.clone())
             }
         };
         let mut fixture = Self { app, running: run(worker.unwrap()), offset: 0 };

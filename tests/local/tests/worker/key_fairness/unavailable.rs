@@ -5,7 +5,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::defaults::Defaults;
 use einmal::worker::{DurableRetries, Lanes, WorkerBuilder};
 use einmal::{Answers, BatchHandler, BatchTxHandler, Clock, Context, Failure, Policy, Reply, TxHandler};
 use einmal_test_support::database::{Client, Database, Direct, Tx};
@@ -154,14 +153,12 @@ impl Scene {
         };
         let (state, inbox) = (Arc::new(Mutex::new(state)), MemoryInbox::new(&rig.clock));
         let builder = match case.order {
-            Order::Key => rig.builder(Lanes::Partition).order_by_key(),
+            Order::Key => rig.builder(Lanes::Key).order_by_key(),
             // As the adapter's default, this order is not strict.
             Order::Partition => WorkerBuilder::new(rig.clone(), config(Lanes::Partition)),
             Order::None => rig.builder(Lanes::None),
         };
-        let builder = builder
-            .with_defaults(&Defaults::RECOMMENDED)
-            .durable_retries(case.is_durable.then(DurableRetries::default));
+        let builder = builder.durable_retries(case.is_durable.then(DurableRetries::default));
         let handler = Dependency(rig.clone(), Arc::clone(&state));
         let database = Database::new(rig.clock.shared(), rig.store());
         let (client, shared_tx) =

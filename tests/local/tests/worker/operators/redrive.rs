@@ -14,7 +14,7 @@ use super::*;
 async fn redriven_message_reaches_the_handler_unchanged_and_is_never_late() {
     let policy = policy().on_late(OnLate::DeadLetter).build().unwrap();
     let mut fixture = Fixture::with_settings(|settings| settings.policy(policy));
-    let long_ago = Timestamp::from_micros(fixture.clock.wall().as_micros() - 48 * 3_600_000_000);
+    let long_ago = Timestamp::from_micros(fixture.clock.wall().as_micros() - 9 * 24 * 3_600_000_000);
     let sent = delivery_from(3, 7, "a").with_key(Some("k".into())).with_sent_at(Some(long_ago));
     let sent = sent.with_headers(vec![header("message-id", "a"), ("empty".into(), None)]);
     fixture.push(sent.clone()).await;

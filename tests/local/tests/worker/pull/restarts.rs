@@ -53,7 +53,7 @@ async fn random_restarts_kills_pauses_and_outages_lose_no_message_at_the_deliver
         let harsh_round = random.random_range(1..4);
         for round in 0..5 {
             let (switch, lanes) = (PauseSwitch::default(), ALL_LANES[random.random_range(0..3)]);
-            let running = test.start(test.ordered().lanes(lanes).pause_switch(switch.clone()));
+            let running = test.start(test.builder().lanes(lanes).drain(SECOND).pause_switch(switch.clone()));
             test.wait(SECOND).await;
             match random.random_range(0..4) {
                 0 => switch.pause(),

@@ -94,7 +94,7 @@ struct Consumer {
 
 impl Consumer {
     fn start(configure: impl FnOnce(WorkerBuilder<App>) -> WorkerBuilder<App>) -> Self {
-        Self::on_pool(|client| client.with_pool(10, true), configure)
+        Self::on_pool(|client| client.with_pool(10), configure)
     }
 
     fn on_pool(
@@ -157,7 +157,7 @@ async fn busy_consumer_by_key_shares_its_lookups_and_leaves_no_connection_idle()
 
 #[tokio::test(start_paused = true)]
 async fn commit_begins_the_transaction_of_the_message_that_waits_for_its_connection() {
-    let own_pool = |client: Client| client.with_own_pool(CONNECTIONS);
+    let own_pool = |client: Client| client.with_own_pool(CONNECTIONS + 1);
     for (mut consumer, begins) in [
         (Consumer::on_pool(own_pool, |builder| builder), CONNECTIONS),
         // The hooks of a user's pool must run, and a start may have to wait for a rate limit.

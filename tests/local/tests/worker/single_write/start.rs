@@ -22,11 +22,11 @@ struct Pool {
 }
 
 impl Pool {
-    fn new(size: usize, reserves: bool) -> Self {
+    fn new(size: usize) -> Self {
         let (server, mut rig) = (Server::new(InboxMode::SingleWrite), Rig::default());
         rig.clock = server.clock.clone();
         let (store, probe) = server.connect();
-        Self { rig, store: store.with_pool(size, reserves), probe, pause: PauseSwitch::default() }
+        Self { rig, store: store.with_pool(size), probe, pause: PauseSwitch::default() }
     }
 
     fn builder(&self, lanes: Lanes) -> WorkerBuilder<Rig> {
@@ -58,7 +58,7 @@ impl Pool {
 
     /// Starts another consumer, with `count` messages whose handlers wait at their gates.
     async fn occupy(&self, prefix: &str, count: i32) -> RunningWorker {
-        let mut running = self.start(self.rig.builder(Lanes::None));
+        let mut running = self.start(self.rig.builder(Lanes::None).inbox_mode(InboxMode::ClaimFirst));
         (0..count).for_each(|number| self.probe.gates.close(&format!("{prefix}{number}")));
         push_many(&mut running, prefix, count, 1);
         run_until_idle().await;
@@ -78,7 +78,7 @@ impl Pool {
 #[tokio::test]
 async fn message_that_waits_for_a_connection_stays_ready_and_does_not_start_in_a_pause() {
     for variant in variants() {
-        let pool = Pool::new(1, true);
+        let pool = Pool::new(1);
         let (_busy, mut running) = (pool.occupy("busy", 1).await, pool.start_variant(variant));
         let handles = push_many(&mut running, "m", 6, 2);
         pool.rig.wait(40 * SECOND).await;
@@ -94,7 +94,7 @@ async fn message_that_waits_for_a_connection_stays_ready_and_does_not_start_in_a
 
 #[tokio::test]
 async fn pool_that_is_full_of_silent_connections_is_not_called_too_small() {
-    let pool = Pool::new(1, true);
+    let pool = Pool::new(1);
     let running = pool.occupy("busy", 2).await;
     pool.rig.wait(10 * SECOND).await;
     assert_degraded(&running, &["hold 1 of its 1 connections"]);
@@ -111,7 +111,7 @@ async fn pool_that_is_full_of_silent_connections_is_not_called_too_small() {
 
 #[tokio::test]
 async fn hanging_handler_is_named_with_its_age_and_time_limit() {
-    let pool = Pool::new(2, false);
+    let pool = Pool::new(2);
     let policy = Policy::builder().time_limit(300 * SECOND).build().unwrap();
     let mut running = pool.start(pool.builder(Lanes::None).policy(policy));
     for prefix in ["old", "new", "waiting"] {
@@ -132,7 +132,7 @@ async fn hanging_handler_is_named_with_its_age_and_time_limit() {
 
 #[tokio::test]
 async fn handler_on_a_silent_connection_is_reported_although_no_message_waits() {
-    let (pool, logs) = (Pool::new(4, true), Logs::default());
+    let (pool, logs) = (Pool::new(4), Logs::default());
     // With a single subscriber, `tracing` caches the interest of whichever thread logs first.
     let [first, _second] = [(); 2].map(|()| logs.subscriber(tracing::Level::WARN));
     let _capture = tracing::dispatcher::set_default(&first);
@@ -157,7 +157,7 @@ async fn handler_on_a_silent_connection_is_reported_although_no_message_waits() 
 
 #[tokio::test]
 async fn partial_batch_fills_up_while_its_consumer_waits_for_a_connection() {
-    let pool = Pool::new(1, true);
+    let pool = Pool::new(1);
     let _busy = pool.occupy("busy", 1).await;
     let policy = Policy::builder().batch(4, Duration::ZERO).build().unwrap();
     let builder = WorkerBuilder::new(pool.rig.clone(), config(Lanes::Partition)).order_by_key();
@@ -179,7 +179,7 @@ async fn partial_batch_fills_up_while_its_consumer_waits_for_a_connection() {
 async fn pause_holds_a_message_after_a_conflict_a_bisection_or_a_slow_begin() {
     for variant in variants() {
         for (id, gate) in [("conflict", "conflict0"), ("panic", "panic0"), ("m", "insert m0")] {
-            let pool = Pool::new(10, false);
+            let pool = Pool::new(10);
             let mut running = pool.start_variant(variant);
             pool.probe.gates.close(gate);
             let count = if id == "panic" { 4 } else { 1 };
@@ -200,7 +200,7 @@ async fn pause_holds_a_message_after_a_conflict_a_bisection_or_a_slow_begin() {
 #[tokio::test]
 async fn messages_that_waited_for_a_connection_start_at_the_rate_limit() {
     for lanes in ALL_LANES {
-        let pool = Pool::new(1, false);
+        let pool = Pool::new(1);
         let _busy = pool.occupy("busy", 1).await;
         let mut running = pool.start(pool.builder(lanes).rate_limit(RateLimit::per_second(2)));
         let handles = push_many(&mut running, "m", 10, 10);
@@ -213,7 +213,7 @@ async fn messages_that_waited_for_a_connection_start_at_the_rate_limit() {
 
 #[tokio::test]
 async fn open_breaker_holds_the_messages_that_waited_for_a_connection() {
-    let pool = Pool::new(1, false);
+    let pool = Pool::new(1);
     let _busy = pool.occupy("busy", 1).await;
     let mut running = pool.start(pool.builder(Lanes::None).circuit_breaker(CircuitBreaker::default()));
     let handles = push_many(&mut running, "m", 20, 1);
@@ -228,7 +228,7 @@ async fn open_breaker_holds_the_messages_that_waited_for_a_connection() {
 #[tokio::test]
 async fn shutdown_does_not_wait_for_a_connection() {
     for variant in variants() {
-        let pool = Pool::new(1, false);
+        let pool = Pool::new(1);
         let (_busy, mut running) = (pool.occupy("busy", 1).await, pool.start_variant(variant));
         push_many(&mut running, "m", 6, 2);
         run_until_idle().await;
@@ -239,7 +239,7 @@ async fn shutdown_does_not_wait_for_a_connection() {
 
 #[tokio::test]
 async fn consumers_leave_connections_free_and_share_the_rest_evenly() {
-    let pool = Pool::new(10, true);
+    let pool = Pool::new(10);
     let (_first, mut quick) = (pool.occupy("a", 20).await, pool.start(pool.builder(Lanes::Partition)));
     assert_eq!(pool.rig.process(&mut quick, "m", 10, 1).await, Duration::ZERO);
     let _second = pool.occupy("b", 20).await;
@@ -253,7 +253,7 @@ async fn consumers_leave_connections_free_and_share_the_rest_evenly() {
 /// The pool itself can time out, if the rest of the program holds its connections.
 #[tokio::test]
 async fn first_failure_to_begin_a_transaction_does_not_fail_readiness() {
-    let pool = Pool::new(10, true);
+    let pool = Pool::new(10);
     let mut running = pool.start(pool.builder(Lanes::None));
     pool.probe.lost_responses.append("insert m0");
     let handles = push_many(&mut running, "m", 1, 1);
@@ -265,7 +265,7 @@ async fn first_failure_to_begin_a_transaction_does_not_fail_readiness() {
 #[tokio::test]
 async fn pause_and_shutdown_hold_a_late_transaction_unless_its_handler_has_started() {
     for (has_step, is_pause) in [(false, false), (false, true), (true, false), (true, true)] {
-        let pool = Pool::new(1, false);
+        let pool = Pool::new(1);
         let _busy = pool.occupy("busy", 1).await;
         let mut running =
             pool.start_late(pool.builder(Lanes::None).rate_limit(RateLimit::per_minute(1)), has_step);
@@ -288,7 +288,7 @@ async fn pause_and_shutdown_hold_a_late_transaction_unless_its_handler_has_start
 
 #[tokio::test]
 async fn late_transactions_start_at_an_overridden_rate_with_the_burst_of_the_code() {
-    let (pool, mut overrides) = (Pool::new(1, false), Overrides::default());
+    let (pool, mut overrides) = (Pool::new(1), Overrides::default());
     overrides.rate_limit = Some(Some(RateLimit::per_second(2)));
     let _busy = pool.occupy("busy", 1).await;
     let builder = pool.builder(Lanes::None).rate_limit(RateLimit::per_second(30).burst(3));
@@ -302,7 +302,7 @@ async fn late_transactions_start_at_an_overridden_rate_with_the_burst_of_the_cod
 
 #[tokio::test]
 async fn late_transaction_of_a_request_has_a_deadline() {
-    let pool = Pool::new(1, false);
+    let pool = Pool::new(1);
     let (_busy, late) = (pool.occupy("busy", 1).await, LateTx::new(&pool.store, &pool.probe.runs, true));
     let settings = settings(&pool.rig.clock, &MemoryDeadLetters::default());
     let idempotent = Idempotent::from_run(pool.store.clone(), late, settings).unwrap();
@@ -317,7 +317,7 @@ async fn message_that_expires_while_it_waits_for_its_transaction_does_not_start(
     for variant in variants() {
         // The message waits for a connection, or for its transaction to begin.
         for (busy, gates) in [(1, &["busy0"][..]), (0, &["insert m0", "insert m0 m1"])] {
-            let pool = Pool::new(1, true);
+            let pool = Pool::new(1);
             let (_busy, mut running) = (pool.occupy("busy", busy).await, pool.start_variant(variant));
             if busy == 0 {
                 gates.iter().for_each(|gate| pool.probe.gates.close(gate));

@@ -8,7 +8,7 @@ use einmal_test_support::step_database::MemoryDatabase;
 
 use super::*;
 
-/// The default retention.
+/// The retention in these tests.
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 #[tokio::test]

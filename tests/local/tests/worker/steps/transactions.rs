@@ -10,7 +10,7 @@ use einmal_test_support::step_database::{Fault, MemoryDatabase};
 
 use super::*;
 
-/// The default retention.
+/// The retention in these tests.
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone)]

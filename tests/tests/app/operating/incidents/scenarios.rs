@@ -108,7 +108,7 @@ async fn restart_after(shop: &mut Deployment, downtime: Duration) {
     shop.deploy().await;
 }
 
-/// The retry period is 18 hours.
+/// The deadline is 18 hours.
 pub(super) async fn poison_message_for_a_day(shop: &mut Deployment, cell: Cell) -> usize {
     let attempts =
         |shop: &Deployment| shop.runs().iter().filter(|item| **item == DEAD_LETTER.to_string()).count();
