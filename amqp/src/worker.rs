@@ -210,6 +210,11 @@ impl Adapter for AmqpConfig {
         chosen: Chosen<DeadLetterQueue>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<AmqpWorker, InvalidSetting> {
+        if matches!(self.order_key, crate::OrderKey::Header(_)) && einmal::__private::orders_by_field(&chosen)
+        {
+            let problem = "can't be combined with `order_by_header`, because a message has one ordering key: remove one of them";
+            return Err(InvalidSetting::new("order_by_field", problem));
+        }
         let limits = &mut self.limits;
         let prefetch = fit_to_batches(&chosen, "prefetch", limits.prefetch.into(), limits.is_prefetch_set);
         limits.prefetch = u16::try_from(prefetch).unwrap_or(u16::MAX);

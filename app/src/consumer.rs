@@ -85,7 +85,7 @@ impl<K: Source> Consumer<K> {
     /// | NATS | the subject, unless it is the stream's name | are unordered |
     /// | SQS | the message group | are unordered |
     ///
-    /// A [format](Self::format) can provide another key. An empty key counts as no key, and a message without a key
+    /// A [format](Self::format) or [a field](Self::order_by_field) can provide another key. An empty key counts as no key, and a message without a key
     /// delays no others while it waits in the store. Messages that are in the store already keep their order. Jobs and
     /// MQTT messages are always ordered by key.
     ///
@@ -96,6 +96,17 @@ impl<K: Source> Consumer<K> {
     #[doc(alias("order", "ordering"))]
     pub fn order_by_key(self) -> Self {
         self.configure(WorkerBuilder::order_by_key)
+    }
+
+    /// Like [`order_by_key`](Self::order_by_key), but the key is the string or number at the JSON `pointer`, such as
+    /// `/order_id`. With a [format](Self::format), it is read from the decoded event. A message without such a value has
+    /// no key. The message's ID and its parsing do not change.
+    ///
+    /// Messages run in the order in which they arrive, so on Kafka, equal values must share a partition. A job queue
+    /// refuses this, because each job gets its [ordering key](crate::Job::ordering_key) when it is enqueued.
+    pub fn order_by_field(self, pointer: &str) -> Self {
+        let pointer = pointer.to_owned();
+        self.configure(move |builder| builder.order_by_field(&pointer))
     }
 
     /// Handles each partition or queue in order even if a message fails: it blocks all later messages until it

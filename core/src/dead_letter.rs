@@ -215,7 +215,7 @@ impl DeadLetter {
     /// - `einmal-scope` and `einmal-id`
     /// - `einmal-topic`, `einmal-partition` and `einmal-offset`, or else `einmal-queue`
     /// - `einmal-sent-at`, `einmal-expires-at`, `einmal-first-at` and `einmal-last-at`, in Unix microseconds
-    /// - `einmal-event` and `einmal-ordering-key`, if a [format](crate::format) has set them
+    /// - `einmal-event` and `einmal-ordering-key`, if a [format](crate::format) or `order_by_field` has set them
     ///
     /// A header whose value is unknown is omitted.
     #[must_use]

@@ -173,6 +173,7 @@ pub mod __private {
     pub use crate::message::fingerprint::with_whole_path;
     pub use crate::message::format::event::with_union_branches;
     pub use crate::message::identify::{has_envelope, with_id_choices};
+    pub use crate::message::order_field::string_or_number;
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
     pub use crate::operator::endpoints::{
         endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,
@@ -196,7 +197,7 @@ pub mod __private {
     pub use crate::store::local::restores::report_database_identity;
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
-    pub use crate::worker::builder::{build_worker, orders_by_key};
+    pub use crate::worker::builder::{build_worker, orders_by_field, orders_by_key};
     pub use crate::worker::pull::discards::with_ongoing_loss;
     pub use crate::worker::reports::deployment::Deployment;
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};

@@ -74,9 +74,13 @@ impl DecodedEntry {
             });
         }
         let Content { ordering_key, address, key, headers, content_type, payload, part, .. } = content;
+        let mut record_key = None;
         let key_and_fingerprint = match key.filter(|_| address.as_deref() == Some(JOB_ADDRESS)) {
             Some(key_and_fingerprint) => {
-                let (key, fingerprint): (&[u8], _) = postcard::from_bytes(&key_and_fingerprint).ok()?;
+                let ((key, fingerprint), rest): ((&[u8], _), _) =
+                    postcard::take_from_bytes(&key_and_fingerprint).ok()?;
+                // Only a message that is ordered by a field has this.
+                record_key = postcard::from_bytes(rest).ok();
                 Some((DedupKey::decode(key)?, fingerprint))
             }
             None => None,
@@ -92,7 +96,7 @@ impl DecodedEntry {
             headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
         let delivery = Delivery::new(Position::in_queue(queue.label()), payload)
             .with_part(part.map(|part| *part))
-            .with_key(ordering_key)
+            .with_key(record_key.or(ordering_key))
             .with_headers(headers.collect());
         Some(Self { delivery, key_and_fingerprint, metadata: None, failed_attempts: Vec::new() })
     }

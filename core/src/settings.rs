@@ -21,6 +21,7 @@ use crate::message::format::{Decoder, Format};
 use crate::message::id::Scope;
 use crate::message::identify::IdRule;
 use crate::message::identify::{Identifier, Identify, Tombstones};
+use crate::message::order_field::OrderField;
 use crate::mode::ModeSwitch;
 use crate::outbox::{Outbox, OutboxMonitor};
 use crate::policy::{OnLate, OnUnknown, Policy};
@@ -48,6 +49,8 @@ use crate::store::system_tables::consumer_queue;
 pub struct Settings {
     pub(crate) scope: Option<Scope>,
     decoder: Option<Decoder>,
+    /// Only a worker's builder sets this.
+    pub(crate) order_field: Option<OrderField>,
     identify: Identify,
     fingerprint: FingerprintPolicy,
     tombstones: Tombstones,
@@ -82,6 +85,7 @@ impl Default for Settings {
         Self {
             scope: None,
             decoder: None,
+            order_field: None,
             identify: Identify::default(),
             fingerprint: FingerprintPolicy::Message,
             tombstones: Tombstones::default(),
@@ -352,6 +356,7 @@ impl Settings {
         }
         self.policy.check()?;
         self.decoder.iter().try_for_each(Decoder::check)?;
+        self.order_field.iter().try_for_each(OrderField::check)?;
         self.identify.check()?;
         self.fingerprint.check()?;
         let retries =
@@ -402,7 +407,7 @@ impl Settings {
         let repeats = Arc::new(Repeats::new(Arc::clone(&clock)));
         let client =
             StoreClient { store, clock, activity, repeats, lease, scope_label: Arc::clone(&scope_label) };
-        let Self { decoder, identify, fingerprint, tombstones, .. } = self;
+        let Self { decoder, order_field, identify, fingerprint, tombstones, .. } = self;
         let retention = self.policy.rules().retention;
         let is_shared = identify.is_shared_across_origins();
         let origins = Tracker::new(
@@ -428,6 +433,7 @@ impl Settings {
             identifier: Identifier {
                 scope,
                 decoder,
+                order_field,
                 identify,
                 fingerprint,
                 tombstones,

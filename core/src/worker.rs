@@ -449,7 +449,7 @@ impl Worker {
         let tasks = Tasks::new();
         let mut decoding;
         // Entries of the store's queue are single events already, and are decoded when they are identified.
-        let source: &mut dyn AnySource = if redrives.is_some() && shared.flow.identifier.decoder.is_some() {
+        let source: &mut dyn AnySource = if redrives.is_some() && shared.flow.identifier.decodes() {
             decoding = decode::DecodingSource::new(shared, source);
             &mut decoding
         } else {

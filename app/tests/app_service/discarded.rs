@@ -39,7 +39,8 @@ async fn refused_on_jobs(change: Change<Jobs>) -> Option<InvalidSetting> {
 
 #[tokio::test]
 async fn settings_that_all_take_effect_are_accepted() {
-    let on_a_broker: [Change<CustomSource>; 11] = [
+    let on_a_broker: [Change<CustomSource>; 12] = [
+        |consumer| consumer.order_by_field("/a").order_by_field("/a").order_by_key(),
         |consumer| consumer.id_at("/id").per_topic().normalized().shared_across_origins(),
         |consumer| consumer.per_topic(),
         |consumer| consumer.id_at("/id").id_header("id").id_from_content(),
@@ -69,7 +70,10 @@ async fn settings_that_all_take_effect_are_accepted() {
 
 #[tokio::test]
 async fn setting_that_another_call_would_discard_is_refused() {
-    let table: [(Change<CustomSource>, &str); 15] = [
+    let table: [(Change<CustomSource>, &str); 18] = [
+        (|consumer| consumer.order_by_field("/a").order_by_field("/b"), "order_by_field"),
+        (|consumer| consumer.order_by_field("order.id"), "order_by_field"),
+        (|consumer| consumer.order_by_field("/a").unordered(), "order"),
         (|consumer| consumer.scope("new").scope("old"), "scope"),
         (
             |consumer| consumer.unordered().durable_retries(retries().dead_letter_holds_key(true)),
@@ -117,7 +121,8 @@ async fn setting_that_another_call_would_discard_is_refused() {
 
 #[tokio::test]
 async fn setting_that_jobs_would_ignore_is_refused() {
-    let table: [(Change<Jobs>, &str); 7] = [
+    let table: [(Change<Jobs>, &str); 8] = [
+        (|jobs| jobs.order_by_field("/a"), "order_by_field"),
         (|jobs| jobs.configure(|builder| builder.lanes(Lanes::Key)), "order"),
         (|jobs| jobs.strict_partition_order(), "order"),
         (|jobs| jobs.unordered(), "order"),

@@ -69,8 +69,7 @@ impl Message {
     /// Returns whether the delivery lacks its view, as it does after it was stored or offloaded. It must not be claimed
     /// until it is [identified](Self::identify) again.
     pub(crate) fn awaits_decoding(&self, flow: &Flow) -> bool {
-        flow.identifier.decoder.is_some() && !self.delivery.is_decoded()
-            || self.delivery.unloaded_original().is_some()
+        flow.identifier.must_decode(&self.delivery) || self.delivery.unloaded_original().is_some()
     }
 
     /// Determines the view, the key and the fingerprint, unless they are already known.

@@ -117,7 +117,7 @@ async fn process_all(
     cancel: &CancellationToken,
     mut rejection: Option<&mut Option<String>>,
 ) -> Disposition {
-    if flow.identifier.decoder.is_none() {
+    if !flow.identifier.decodes() {
         return process_event(flow, handler, delivery.clone(), cancel, rejection).await;
     }
     let events = match cancel.run_until_cancelled(flow::admission::decode::events(flow, delivery)).await {

@@ -20,6 +20,7 @@ use crate::settings::Settings;
 use crate::store::local::LocalState;
 use crate::store::local::origins::{Arrival, StoredFeeds};
 use crate::store::queue::QueueName;
+use crate::worker::reports::missing_keys::MissingKeys;
 use crate::worker::{Chosen, FinalResult, Worker};
 
 /// The most decoded data that one call retains for its dead letters.
@@ -29,7 +30,7 @@ const PARTS_FOR_QUEUE: u64 = 5;
 /// A payload above one of this many parts of `max_bytes` is discarded if it has no space as a dead letter.
 const PARTS_FOR_DEAD_LETTER: u64 = 2;
 
-/// Stores a broker's messages as jobs, ordered by their [key](Delivery::key). Use it in an
+/// Stores a broker's messages as jobs, ordered by their [key](Delivery::key) or by a field. Use it in an
 /// [`Adapter`](crate::worker::Adapter) for a broker that drops messages if they are not acknowledged quickly.
 ///
 /// The builder's scope, format, ID sources and fingerprint apply, as they do to other consumers.
@@ -48,6 +49,7 @@ pub struct JobIntake {
     worker: JobWorker,
     /// All topics of a subscription count as this one origin, because there can be one for each device.
     position: Position,
+    missing_keys: MissingKeys,
 }
 
 impl JobIntake {
@@ -75,7 +77,10 @@ impl JobIntake {
         }
         let jobs = Jobs::builder(store, scope.as_str()).prefix(prefix).bound(bound);
         let jobs = jobs.clock(flow.clock.clone()).without_origin_tracking().build()?.in_scope(scope);
-        Ok(Self { worker: JobWorker::new(worker, jobs), position: Position::in_queue(queue.as_str()) })
+        let field = flow.identifier.order_field.clone();
+        let missing_keys = MissingKeys::new(worker.health(), field.is_some(), field);
+        let position = Position::in_queue(queue.as_str());
+        Ok(Self { worker: JobWorker::new(worker, jobs), position, missing_keys })
     }
 
     /// Returns the worker, which the adapter must run.
@@ -146,6 +151,7 @@ impl JobIntake {
             flow.origins.observe(&Arrival { scope, position: &self.position, origin, id_has_source: false });
             for event in flow::admission::decode::events(flow, delivery).await.map_err(Unsettled::NoIdNow)? {
                 bytes += JobDecoder::write_size(&event);
+                self.missing_keys.observe(scope.as_str(), event.ordering_key().is_some());
                 let mut message = Message::new(event).without_origin_tracking();
                 flow::identify(flow, Mode::Enforce, &mut message, Stop(&never, None)).await?;
                 let job = job(&message);
@@ -293,7 +299,11 @@ fn job(message: &Message) -> Option<Job> {
     let identity = message.identity()?;
     let delivery = &message.delivery;
     let job = Job::from_delivery(identity.key.id().as_str(), delivery).compared_by(identity.fingerprint);
-    // A job has only one key, and its format must see the original one again.
+    if delivery.is_ordered_by_field() {
+        let job = job.with_record_key(delivery.key().cloned());
+        return Some(delivery.ordering_key().into_iter().fold(job, Job::ordering_key));
+    }
+    // The message's own key comes first, because the jobs that are stored already are ordered by it.
     Some(delivery.key().or(delivery.ordering_key()).into_iter().fold(job, Job::ordering_key))
 }
 

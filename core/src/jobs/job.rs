@@ -47,6 +47,8 @@ pub struct Job {
     part: Option<Box<Part>>,
     start: Start,
     ordering_key: Option<Bytes>,
+    /// The key of the job's delivery, if that is not its ordering key.
+    record_key: Option<Bytes>,
     /// Overrides the default fingerprint, which is that of the payload. `Some(None)` disables the comparison.
     fingerprint: Option<Option<Fingerprint>>,
     /// The origin of the delivery that the job was created from. It is not stored.
@@ -72,6 +74,7 @@ impl Job {
             part: None,
             start: Start::After(Duration::ZERO),
             ordering_key: None,
+            record_key: None,
             fingerprint: None,
             origin: None,
         }
@@ -166,9 +169,17 @@ impl Job {
         check_delay(delay)
     }
 
+    pub(super) fn with_record_key(self, record_key: Option<Bytes>) -> Self {
+        Self { record_key, ..self }
+    }
+
     pub(super) fn content(self, queue: &QueueName, key: &DedupKey) -> Content {
-        let key_and_fingerprint =
-            postcard::to_allocvec(&(key.encode(), self.fingerprint())).ok().map(Bytes::from);
+        let identity = (key.encode(), self.fingerprint());
+        let key_and_fingerprint = match &self.record_key {
+            Some(record_key) => postcard::to_allocvec(&(identity, record_key)),
+            None => postcard::to_allocvec(&identity),
+        };
+        let key_and_fingerprint = key_and_fingerprint.ok().map(Bytes::from);
         let headers = self.headers.into_iter().map(|(name, value)| (name.into(), value)).collect();
         Content {
             ordering_key: self

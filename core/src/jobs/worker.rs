@@ -125,6 +125,13 @@ impl Adapter for Jobs {
                 "has no effect on a job queue: remove it, or enqueue through `Jobs::in_scope`",
             ));
         }
+        if chosen.settings.order_field.is_some() {
+            return Err(InvalidSetting::new(
+                "order_by_field",
+                "has no effect on a job queue, because a job's order is decided when it is enqueued: remove it, and set \
+                 `Job::ordering_key`",
+            ));
+        }
         if chosen.choices.has_identify {
             return Err(InvalidSetting::new(
                 "identify",

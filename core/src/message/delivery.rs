@@ -108,6 +108,8 @@ struct Parts {
     view: Option<Arc<View>>,
     part: Option<Box<Part>>,
     key: Option<Bytes>,
+    /// `Some` once `order_by_field` has been applied. The inner value is `None` if the message lacks the field.
+    field_key: Option<Option<Bytes>>,
     headers: Vec<Header>,
     position: Position,
     origin: Option<Origin>,
@@ -145,6 +147,7 @@ impl Delivery {
             view: None,
             part: None,
             key: None,
+            field_key: None,
             headers: Vec::new(),
             position,
             origin: None,
@@ -254,6 +257,16 @@ impl Delivery {
         self.change(|parts| parts.payload = payload)
     }
 
+    pub(super) fn with_field_key(mut self, key: Option<Bytes>) -> Self {
+        Arc::make_mut(&mut self.0).field_key = Some(key);
+        self
+    }
+
+    /// Returns whether the ordering key, or its absence, comes from `order_by_field`.
+    pub(crate) fn is_ordered_by_field(&self) -> bool {
+        self.0.field_key.is_some()
+    }
+
     /// Changes the headers but not the size, by which a message that is fetched again is recognized.
     pub(super) fn with_uncounted_headers(mut self, change: impl FnOnce(&mut Vec<Header>)) -> Self {
         change(&mut Arc::make_mut(&mut self.0).headers);
@@ -328,9 +341,13 @@ impl Delivery {
     }
 
     /// Returns the ordering key of the decoded [event](Self::event) if it has one, and otherwise the [key](Self::key).
+    /// With [`order_by_field`](crate::worker::WorkerBuilder::order_by_field), it returns only that field's value.
     #[must_use]
     pub fn ordering_key(&self) -> Option<&Bytes> {
-        self.event().and_then(Event::ordering_key).or(self.key())
+        match &self.0.field_key {
+            Some(key) => key.as_ref(),
+            None => self.event().and_then(Event::ordering_key).or(self.key()),
+        }
     }
 
     /// Returns whether a format was applied, even if it has found no event.

@@ -26,7 +26,9 @@ pub use self::array::{JsonArray, split_array, value_at};
 pub use self::cloud_events::CloudEvents;
 pub use self::connect::KafkaConnect;
 pub use self::debezium::Debezium;
-pub(crate) use self::decoder::{Decoder, EVENT_HEADER, ORDERING_KEY_HEADER, View, is_unsplit_event};
+pub(crate) use self::decoder::{
+    Decoder, EVENT_HEADER, ORDERING_KEY_HEADER, View, is_unsplit_event, with_ordering_header,
+};
 pub use self::event::Event;
 pub(crate) use self::part::{OriginalId, Part, whole_message};
 pub use self::s3::S3Events;

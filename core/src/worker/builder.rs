@@ -26,6 +26,7 @@ use crate::message::fingerprint::FingerprintPolicy;
 use crate::message::format::Format;
 use crate::message::id::Scope;
 use crate::message::identify::{Identify, Tombstones};
+use crate::message::order_field::OrderField;
 use crate::mode::ModeSwitch;
 use crate::outbox::Outbox;
 use crate::policy::Policy;
@@ -100,6 +101,12 @@ pub struct Chosen<L> {
 #[must_use]
 pub fn orders_by_key<L>(chosen: &Chosen<L>) -> bool {
     chosen.choices.orders_by_key()
+}
+
+/// For adapters: returns whether the user has called [`WorkerBuilder::order_by_field`].
+#[must_use]
+pub const fn orders_by_field<L>(chosen: &Chosen<L>) -> bool {
+    chosen.settings.order_field.is_some()
 }
 
 /// Builds the worker of an adapter.
@@ -251,6 +258,16 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// claims, batches and shared transactions, which makes this faster than `Lanes::Key`.
     pub fn order_by_key(mut self) -> Self {
         self.chosen.choices.set_order(OrderChoice::ByKey);
+        self
+    }
+
+    /// Like [`order_by_key`](Self::order_by_key), but the key is the string or number at the JSON `pointer`, such as
+    /// `/order_id`. With a [format](Self::format), it is read from the decoded event. A message without such a value has
+    /// no key. The message's ID and its parsing do not change.
+    pub fn order_by_field(mut self, pointer: &str) -> Self {
+        let field = OrderField(pointer.into());
+        let earlier = self.chosen.settings.order_field.replace(field.clone());
+        self.chosen.choices.set_order_field(earlier.as_ref(), &field);
         self
     }
 

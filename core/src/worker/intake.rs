@@ -82,7 +82,7 @@ struct Router<'a> {
     shared: &'a Arc<Shared>,
     lanes: Lanes,
     tasks: &'a Spawner,
-    missing_keys: MissingKeys<'a>,
+    missing_keys: MissingKeys,
     /// The deliveries of this round that go to lanes. It is a field only so that its memory is reused.
     ordered: Vec<(LaneId, InFlight)>,
     /// The deliveries of this round.
@@ -100,7 +100,8 @@ impl<'a> Router<'a> {
         let queues = Arc::new(TaskQueues::new());
         let unordered = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
         let gate = shared.order_rule.orders_by_key().then(|| KeyGate::start(shared, tasks, &unordered));
-        let missing_keys = MissingKeys::new(&shared.health, lanes == Lanes::Key);
+        let missing_keys =
+            MissingKeys::new(&shared.health, lanes == Lanes::Key, shared.flow.identifier.order_field.clone());
         Self {
             shared,
             lanes,
@@ -141,12 +142,15 @@ impl<'a> Router<'a> {
     }
 
     /// Returns the lane of `item`, and notes a delivery that lacks the key by which it should be ordered.
-    fn lane_of(&mut self, item: &InFlight) -> Option<LaneId> {
+    fn lane_of(&self, item: &InFlight) -> Option<LaneId> {
         if let Some(entry) = item.message.queued() {
             return entry.run.lane.map(LaneId::from_run);
         }
-        let lane = self.shared.order_rule.lane_id(self.lanes, &item.message.delivery);
-        self.missing_keys.observe(item.message.delivery.position().source(), lane.is_some());
+        let delivery = &item.message.delivery;
+        let lane = self.shared.order_rule.lane_id(self.lanes, delivery);
+        // The order of its partition would hide a wrong pointer, until a message fails and others overtake it.
+        let lacks_field = delivery.is_ordered_by_field() && delivery.ordering_key().is_none();
+        self.missing_keys.observe(delivery.position().source(), lane.is_some() && !lacks_field);
         lane
     }
 }

@@ -6,6 +6,6 @@ pub(crate) mod deployment;
 pub(super) mod flood;
 mod full_pool;
 pub(super) mod housekeeping;
-pub(super) mod missing_keys;
+pub(crate) mod missing_keys;
 pub(super) mod summary;
 pub(super) mod watchdog;

@@ -1,7 +1,7 @@
 //! Applies each order's events from another team's RabbitMQ queue to PostgreSQL, once and in order.
 //!
 //! - The events have no message ID, so `order_id` and `version` form one.
-//! - The routing key does not name the order, so a format supplies the ordering key.
+//! - The routing key does not name the order, so the field `order_id` is the ordering key.
 //! - `dead_letter_holds_key` makes an order wait for its dead letter. Fix the cause and run `einmal redrive`, or skip
 //!   the event with `einmal archive`. Other orders continue. An event without `order_id` or `version` holds nothing.
 //! - The queue has no single active consumer, so two processes would share an order's events. **Run one replica, and
@@ -16,13 +16,11 @@
 //! anyhow = "1"
 //! einmal-app = { path = "../einmal/app", features = ["amqp", "sqlx"] }
 //! serde = { version = "1", features = ["derive"] }
-//! serde_json = "1"
 //! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 
 use einmal_app::amqp::Queues;
-use einmal_app::format::{self, Event};
 use einmal_app::postgres::reject_bad_data;
 use einmal_app::{DurableRetries, Failure, Json, RabbitMq, Service, handler, store};
 use sqlx::{PgPool, PgTransaction};
@@ -40,12 +38,6 @@ struct OrderEvent {
     order_id: i64,
     version: i64,
     status: String,
-}
-
-// The format reads only this field, so that an event with another broken field still holds its order.
-#[derive(serde::Deserialize)]
-struct OrderKey {
-    order_id: i64,
 }
 
 // Write through `tx`, not the pool: only `tx` is committed together with the message's ID.
@@ -73,12 +65,6 @@ async fn main() -> anyhow::Result<()> {
     let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
     sqlx::raw_sql(SCHEMA).execute(&pool).await?;
 
-    let by_order = format::from_fn(|payload| {
-        // serde's error can quote the payload, which must stay out of the log.
-        let key: OrderKey =
-            serde_json::from_slice(payload).map_err(|_| "the event has no integer order_id")?;
-        Ok(Event::new(payload.clone()).with_ordering_key(key.order_id.to_string()))
-    });
     let queue = std::env::var("QUEUE").unwrap_or_else(|_| "order-events".into());
     let events = RabbitMq::from_env()?
         .subscribe(&queue, "orders")
@@ -87,9 +73,7 @@ async fn main() -> anyhow::Result<()> {
         .declare_as(Queues::quorum().only_beside())
         // `order_id` alone would make an order's second event a conflict with its first.
         .id_from_fields(["/order_id", "/version"])
-        // The format only supplies the key. Without `order_by_key()`, the events run in any order.
-        .format(by_order)
-        .order_by_key()
+        .order_by_field("/order_id")
         .durable_retries(DurableRetries::default().dead_letter_holds_key(true));
     // Without this, data that no retry can fix would be retried for 18 hours before it became a dead letter.
     let handler = handler(apply).classify(reject_bad_data(&["known_status"]));

@@ -103,10 +103,16 @@ async fn exact_route_wins_and_then_the_first_pattern() {
 }
 
 #[tokio::test]
-async fn second_ordering_header_is_refused() {
+async fn second_source_of_the_ordering_key_is_refused() {
     let address = format!("amqp://127.0.0.1:{}", einmal_services::free_port().unwrap());
-    let consumer = RabbitMq::new(address).queue("orders").order_by_header("account").order_by_header("order");
-    let service = Service::builder(einmal::MemoryStore::default()).consume(consumer, handler(|| async {}));
-    let error = format!("{:#}", service.run_until(async {}).await.unwrap_err());
-    assert!(error.contains("order_by_header is called for several headers"), "{error}");
+    let by_account = || RabbitMq::new(&address).queue("orders").order_by_header("account");
+    for (consumer, expected) in [
+        (by_account().order_by_header("order"), "order_by_header is called for several headers"),
+        (by_account().order_by_field("/order"), "order_by_field can't be combined with `order_by_header`"),
+    ] {
+        let service =
+            Service::builder(einmal::MemoryStore::default()).consume(consumer, handler(|| async {}));
+        let error = format!("{:#}", service.run_until(async {}).await.unwrap_err());
+        assert!(error.contains(expected), "{error}");
+    }
 }

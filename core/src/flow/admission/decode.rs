@@ -1,4 +1,5 @@
-//! Applies the consumer's format. This precedes the claim, so an unavailable decoder uses up no attempt.
+//! Applies the consumer's format, and then the field that it orders by. This precedes the claim, so an unavailable decoder
+//! uses up no attempt.
 
 use crate::clock::timeout;
 use crate::flow::execution::recover;
@@ -17,6 +18,18 @@ const FORMAT_REMOVED: &str = "its header `einmal-event` selects one of several e
 
 /// Returns at least one event. Without a format, that is `delivery` itself.
 pub(crate) async fn events(flow: &Flow, delivery: &Delivery) -> Result<Vec<Delivery>, NotNow> {
+    let events = apply_format(flow, delivery).await?;
+    Ok(events.into_iter().map(|event| apply_order_field(flow, event)).collect())
+}
+
+fn apply_order_field(flow: &Flow, event: Delivery) -> Delivery {
+    match &flow.identifier.order_field {
+        Some(field) => field.apply(event),
+        None => event,
+    }
+}
+
+async fn apply_format(flow: &Flow, delivery: &Delivery) -> Result<Vec<Delivery>, NotNow> {
     let delivery = &mut delivery.clone();
     if delivery.unloaded_original().is_some() {
         let loaded = split::load(&flow.client.timed(), flow.queue.as_str(), delivery).await;
@@ -30,10 +43,11 @@ pub(crate) async fn events(flow: &Flow, delivery: &Delivery) -> Result<Vec<Deliv
 
 /// Decodes a stored or refetched delivery, which can't be split any more.
 pub(in crate::flow) async fn one_event(flow: &Flow, delivery: &Delivery) -> Result<Delivery, NotNow> {
-    Ok(match <[Delivery; 1]>::try_from(events(flow, delivery).await?) {
+    let event = match <[Delivery; 1]>::try_from(apply_format(flow, delivery).await?) {
         Ok([event]) => event,
         Err(_) => delivery.clone().with_view(View::Unreadable(SEVERAL_EVENTS.to_owned())),
-    })
+    };
+    Ok(apply_order_field(flow, event))
 }
 
 /// Returns how the attempt ends if `delivery` has no event for the handler. Only a message whose identity was stored

@@ -37,6 +37,7 @@ impl Flow {
         self.intake_identifier.get_or_init(|| Identifier {
             scope: self.identifier.scope.clone(),
             decoder: None,
+            order_field: None,
             identify,
             fingerprint: self.identifier.fingerprint.clone(),
             tombstones: self.identifier.tombstones,

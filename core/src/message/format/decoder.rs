@@ -20,7 +20,7 @@ use crate::unwind::{Caught, drop_caught, panic_text};
 /// if a service copies it to another message.
 pub(crate) const EVENT_HEADER: &str = "einmal-event";
 
-/// The hash of the event's ordering key, if that differs from the message's key. A redrive needs it before decoding.
+/// The hash of the ordering key, if that is not the message's key. A redrive needs it before decoding.
 pub(crate) const ORDERING_KEY_HEADER: &str = "einmal-ordering-key";
 
 /// The result of decoding a delivery. It is never stored.
@@ -154,19 +154,23 @@ fn attach(
     id: Option<OriginalId>,
     shares: usize,
 ) -> Delivery {
-    let own_headers = [
-        (EVENT_HEADER, index.zip(id).map(|(index, id)| Bytes::from(format!("{index}:{:016x}", id.order())))),
-        (
-            ORDERING_KEY_HEADER,
-            event.ordering_key().filter(|key| Some(*key) != original.key()).map(|key| short_hash(key).into()),
-        ),
-    ];
+    let selector = index.zip(id).map(|(index, id)| Bytes::from(format!("{index}:{:016x}", id.order())));
     let footprint = event.size() + original.size().div_ceil(shares);
     let delivery = original.clone().with_part(id.and_then(|id| Part::new(original, id, &event)));
-    delivery.with_view(View::Event { event, index, footprint }).with_uncounted_headers(|headers| {
-        for (name, value) in own_headers {
-            headers.retain(|(other, _)| !other.eq_ignore_ascii_case(name));
-            headers.extend(value.map(|value| (name.into(), Some(value))));
-        }
+    let delivery = with_own_header(delivery, EVENT_HEADER, selector);
+    let delivery =
+        with_ordering_header(delivery, event.ordering_key().filter(|key| Some(*key) != original.key()));
+    delivery.with_view(View::Event { event, index, footprint })
+}
+
+/// Sets or removes the [`ORDERING_KEY_HEADER`].
+pub(crate) fn with_ordering_header(delivery: Delivery, key: Option<&Bytes>) -> Delivery {
+    with_own_header(delivery, ORDERING_KEY_HEADER, key.map(|key| short_hash(key).into()))
+}
+
+fn with_own_header(delivery: Delivery, name: &'static str, value: Option<Bytes>) -> Delivery {
+    delivery.with_uncounted_headers(|headers| {
+        headers.retain(|(other, _)| !other.eq_ignore_ascii_case(name));
+        headers.extend(value.map(|value| (name.into(), Some(value))));
     })
 }

@@ -12,6 +12,7 @@ use crate::message::format::celery;
 use crate::message::format::hint::hint;
 use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
+use crate::message::order_field::OrderField;
 use crate::message::payload;
 
 const CHOICES: &str = "if these messages have no ID, add `.id_from_content()` to the consumer, which drops equal \
@@ -39,6 +40,8 @@ pub(crate) struct Identifier {
     pub(crate) scope: Scope,
     /// The consumer's format. Callers apply it before [`resolve`](Self::resolve).
     pub(crate) decoder: Option<Decoder>,
+    /// Callers apply it after the format.
+    pub(crate) order_field: Option<OrderField>,
     pub(crate) identify: Identify,
     pub(crate) fingerprint: FingerprintPolicy,
     pub(crate) tombstones: Tombstones,
@@ -49,6 +52,17 @@ pub(crate) struct Identifier {
 }
 
 impl Identifier {
+    /// Returns whether a delivery must be decoded before its ordering key is known.
+    pub(crate) const fn decodes(&self) -> bool {
+        self.decoder.is_some() || self.order_field.is_some()
+    }
+
+    /// Returns whether the format or the order's field has yet to be applied to `delivery`.
+    pub(crate) fn must_decode(&self, delivery: &Delivery) -> bool {
+        self.decoder.is_some() && !delivery.is_decoded()
+            || self.order_field.is_some() && !delivery.is_ordered_by_field()
+    }
+
     /// Determines the key and fingerprint of `delivery`. If an ID is found, this calls `on_found` with a flag that
     /// says whether the ID includes the name of the topic or queue.
     pub(crate) async fn resolve(
@@ -200,7 +214,7 @@ impl Identifier {
     pub(crate) fn is_cheap(&self, delivery: &Delivery) -> bool {
         delivery.size().max(delivery.footprint()) <= 2048
             && delivery.unloaded_original().is_none()
-            && (self.decoder.is_none() || delivery.is_decoded())
+            && !self.must_decode(delivery)
             && !matches!(self.fingerprint, FingerprintPolicy::Custom(_))
             && !self.identify.sources.iter().any(IdSource::is_function)
     }

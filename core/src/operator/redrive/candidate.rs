@@ -7,7 +7,7 @@
 use serde::Serialize;
 
 use super::RedriveOptions;
-use super::identify::{Found, identify, unavailable};
+use super::identify::{Found, identify, unavailable, with_field_order};
 use super::log::LogEntry;
 use super::split::Split;
 use crate::claim::{Fence, Phase, Record};
@@ -177,6 +177,9 @@ impl Candidate {
         // If it is identified by its delivery, a redrive that was interrupted must find the same ID again.
         let name = format!("{} {}", row.number, stored.id().unwrap_or_default());
         stored.delivery = stored.delivery.known_as(&name);
+        if let Some(flow) = flow {
+            stored.delivery = operator.call(Box::pin(with_field_order(flow, stored.delivery))).await?;
+        }
         let reason = row.reason.clone().unwrap_or_default();
         let (key, key_source, flow) = if as_id.is_none() && stored.metadata.is_operation {
             (own, KeySource::Own, flow)

@@ -3,10 +3,13 @@
 
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Flow;
 use crate::flow::admission::decode;
 use crate::flow::claim::stored_content::StoredJob;
+use crate::message::delivery::Delivery;
+use crate::message::format::{ORDERING_KEY_HEADER, with_ordering_header};
 use crate::message::identify::{Identity, MissingIdPolicy, NotNow};
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter};
 
@@ -89,6 +92,18 @@ pub(super) async fn identify(
         failed_attempts: Vec::new(),
     });
     Ok(Found::Events(dead_letters.zip(identities).collect()))
+}
+
+/// Adds the header of the ordering key to a dead letter that lacks it, because the broker has created it, or because the
+/// consumer did not order by a field at the time.
+pub(super) async fn with_field_order(flow: &Flow, delivery: Delivery) -> Result<Delivery, StoreError> {
+    if flow.identifier.order_field.is_none() || delivery.header(ORDERING_KEY_HEADER).next().is_some() {
+        return Ok(delivery);
+    }
+    let restored = flow.restore(&delivery, StoredJob::Arrived(Timestamp::default()));
+    let events = decode::events(flow, &restored).await.map_err(unavailable)?;
+    let [event] = events.as_slice() else { return Ok(delivery) };
+    Ok(with_ordering_header(delivery, event.ordering_key()))
 }
 
 pub(super) fn unavailable(not_now: NotNow) -> StoreError {

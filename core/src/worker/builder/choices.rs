@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::error::InvalidSetting;
 use crate::flow::outcome::retries::resolve::RetryChoices;
 use crate::message::id::Scope;
+use crate::message::order_field::OrderField;
 use crate::policy::Policy;
 use crate::worker::processing::ordering::OrderRule;
 use crate::worker::{DurableRetries, Lanes, Limits, WorkerConfig};
@@ -41,7 +42,7 @@ impl fmt::Display for OrderChoice {
             Self::Lanes(Lanes::Partition) => "`Lanes::Partition`",
             Self::Lanes(Lanes::Key) => "`Lanes::Key` or `order_by_header`",
             Self::Lanes(Lanes::None) => "`Lanes::None` or `unordered`",
-            Self::ByKey => "`order_by_key`",
+            Self::ByKey => "`order_by_key` or `order_by_field`",
             Self::StrictPartition => "`strict_partition_order`",
         })
     }
@@ -81,6 +82,15 @@ impl Choices {
         }
         self.retries.is_strict |= order == OrderChoice::StrictPartition;
         self.order = Some(order);
+    }
+
+    pub(super) fn set_order_field(&mut self, earlier: Option<&OrderField>, field: &OrderField) {
+        if earlier.is_some_and(|earlier| earlier != field) {
+            let problem =
+                "is called for several fields, but a message has one ordering key: remove the earlier calls";
+            self.discarded.get_or_insert(InvalidSetting::new("order_by_field", problem));
+        }
+        self.set_order(OrderChoice::ByKey);
     }
 
     pub(super) fn set_scope(&mut self, scope: &Scope) {

@@ -1,4 +1,4 @@
-//! Turns a source of messages into a source of events, for a consumer that has a format.
+//! Turns a source of messages into a source of events, for a consumer that has a format or orders by a field.
 //!
 //! The messages of a partition or queue are decoded in order, because their lanes depend on the result. While one of
 //! them waits for its decoder, the partition has a task, and its later messages wait in that task's [`Backlog`]. All

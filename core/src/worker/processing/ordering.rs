@@ -91,7 +91,9 @@ impl OrderRule {
 
     /// Returns the key by which `delivery` is ordered, and which it holds while it waits.
     pub(in crate::worker) fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a Bytes> {
-        delivery.ordering_key().filter(|key| self.orders_by(key, delivery.position()))
+        let is_usable =
+            |key: &&Bytes| delivery.is_ordered_by_field() || self.orders_by(key, delivery.position());
+        delivery.ordering_key().filter(is_usable)
     }
 
     /// Returns whether `key` orders the delivery at `position`.

@@ -189,9 +189,9 @@ impl Ack for PullAck {
 
 impl Drop for PullAck {
     fn drop(&mut self) {
-        // A format can give an ordering key to a message that has none at its broker.
-        let may_be_ordered = self.consumer.config.lanes == Lanes::Key
-            && self.consumer.shared.flow.identifier.decoder.is_some();
+        // A format or a field can give an ordering key to a message that has none at its broker.
+        let may_be_ordered =
+            self.consumer.config.lanes == Lanes::Key && self.consumer.shared.flow.identifier.decodes();
         if let Some(number) = self.number.filter(|_| !may_be_ordered) {
             self.consumer.held().record_dropped(number);
         }

@@ -4,10 +4,10 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use einmal::__private::string_or_number;
 use einmal::format::value_at;
 use einmal::worker::Lanes;
 use einmal::{Delivery, InvalidSetting};
-use serde_json::value::RawValue;
 
 use super::json_from_form;
 use crate::webhook::providers::ids::is_pointer;
@@ -71,12 +71,6 @@ impl OrderingKey {
             }
         }
     }
-}
-
-fn string_or_number(value: &RawValue) -> Option<String> {
-    let text = value.get();
-    let is_number = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
-    if is_number { Some(text.to_owned()) } else { serde_json::from_str(text).ok() }
 }
 
 impl fmt::Debug for OrderingKey {

@@ -1,5 +1,7 @@
 //! Tests that a format applies on every path to the handler, also to messages with several events.
 
+mod order_by_field;
+
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
