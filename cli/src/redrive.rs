@@ -2,7 +2,10 @@
 //! command only follows its progress.
 
 mod follow;
+mod payload;
 mod status;
+
+use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use einmal::__private::parked_again;
@@ -39,6 +42,9 @@ pub(crate) struct RedriveArgs {
     /// The message ID to assign to a single dead letter that has none of its own (reason bad_id or conflict).
     #[arg(long = "as", value_name = "ID", allow_hyphen_values = true, value_parser = |id: &str| MessageId::new(id))]
     as_id: Option<MessageId>,
+    /// Run a single dead letter with the bytes of this file as its payload. The original is archived.
+    #[arg(long, value_name = "FILE")]
+    replace_payload: Option<PathBuf>,
     /// Start the redrive, and exit without waiting for it to end.
     #[arg(long)]
     detach: bool,
@@ -91,10 +97,13 @@ pub(crate) async fn run(global: &GlobalArgs, args: &RedriveArgs) -> Result<Exit>
             // scopes, and `redrive --dry-run stop` would really stop them.
             Some(_)
                 if args.dry_run
+                    || args.replace_payload.is_some()
                     || args.filter.filter(false)? != Default::default()
                     || args.filter.content() != Default::default() =>
             {
-                Err(anyhow!("status and stop accept a redrive ID, but no filters or --dry-run"))
+                Err(anyhow!(
+                    "status and stop accept a redrive ID, but no filters, --replace-payload or --dry-run"
+                ))
             }
             Some(Command::Status { id, wait }) => status::status(global, store, id.as_deref(), *wait).await,
             Some(Command::Stop { id, confirmation }) => {
@@ -131,6 +140,10 @@ async fn redrive(
     if selection.is_empty() {
         return dead_letters::explain_no_match(store, &filter).await.map(|()| Exit::NotDone);
     }
+    let replacement = match &args.replace_payload {
+        Some(file) => Some(payload::prepare(&store.operator, &selection, file).await?),
+        None => None,
+    };
     // Scripts compare the counts in the JSON output, so only a person gets an estimate.
     let preview = preview(&store.operator, &selection, &options, args.dry_run || global.json).await;
     let (preview, sample) = preview.map_err(|error| match error {
@@ -162,6 +175,10 @@ async fn redrive(
     if args.as_id.is_some() {
         errln!("Under a new ID, the handler runs all its steps, with new downstream keys.");
     }
+    if let Some(file) = &args.replace_payload {
+        let file = text::sanitize(&*file.to_string_lossy());
+        errln!("The payload is replaced with that in {file}, and the original is archived.");
+    }
     let overlaps =
         |redrive: &&Redrive| !redrive.state.has_ended() && selection.includes_queue(&redrive.queue);
     for unfinished in store.operator.redrives().await?.iter().filter(overlaps) {
@@ -182,7 +199,9 @@ async fn redrive(
         errln!("Dry run: nothing was changed.");
         return Ok(Exit::Success);
     }
-    if may_run + answered + id_reused + resent == 0 && sample.is_none() {
+    // A correction that does not run would only look like a different message with the same ID.
+    let may_be_removed = if replacement.is_some() { 0 } else { answered + id_reused };
+    if may_run + may_be_removed + resent == 0 && sample.is_none() {
         errln!("None of them can be redriven. Nothing was changed.");
         return Ok(Exit::NotDone);
     }
@@ -196,7 +215,12 @@ async fn redrive(
     if !store.confirm(global, &args.confirmation, "Redrive them?").await? {
         return Ok(Exit::NotDone);
     }
-    output.started = store.operator.redrive(&selection, &options, &args.confirmation.audit.actor()).await?;
+    let actor = args.confirmation.audit.actor();
+    let selection = match replacement {
+        Some(replacement) => replacement.store(&store.operator, &actor).await?,
+        None => selection,
+    };
+    output.started = store.operator.redrive(&selection, &options, &actor).await?;
     let Started { redrives: ids, resent, left, .. } = &output.started;
     if *resent > 0 {
         errln!("Returned {} to the outbox.", text::count_dead_letters(resent));
@@ -252,8 +276,8 @@ fn explain_skipped(selection: &Selection, needs_id: u64) {
     }
     if unreadable > 0 {
         errln!(
-            "A dead letter is skipped if its payload still can't be read. Publish a corrected message, and archive \
-             the dead letter."
+            "A dead letter is skipped if its payload still can't be read. Select it with --dead-letter, and pass \
+             a corrected payload with --replace-payload."
         );
     }
     if needs_id > conflicts + unreadable {

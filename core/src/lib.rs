@@ -187,6 +187,7 @@ pub mod __private {
     pub use crate::operator::queues::{ONLY_COPY_WARNING, is_destination, is_only_copy};
     pub use crate::operator::redrive::candidate::parked_again;
     pub use crate::operator::redrive::explain_redrive_wait;
+    pub use crate::operator::replace::Replacement;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::settings::{clock_of, for_harness, ignore_ordering_key, warn_if_offsets_are_needed};

@@ -55,6 +55,7 @@ pub(crate) mod pause;
 mod progress;
 pub(crate) mod queues;
 pub(crate) mod redrive;
+pub(crate) mod replace;
 mod scopes;
 mod search;
 mod selection;

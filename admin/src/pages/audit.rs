@@ -47,6 +47,7 @@ fn action_label(action: &str) -> &str {
         "look" => "view payload",
         "stop" => "stop redrive",
         "fail" => "mark as failed",
+        "replace" => "replace payload",
         "unarchive" => "restore",
         other => other,
     }

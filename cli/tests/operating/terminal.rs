@@ -3,6 +3,7 @@
 
 mod changes;
 mod control;
+mod corrections;
 mod diagnosis;
 mod endpoints;
 #[cfg(feature = "serve")]

@@ -257,6 +257,11 @@ impl Delivery {
         self.change(|parts| parts.payload = payload)
     }
 
+    /// Replaces the payload, and drops the JSON that the old one wrapped.
+    pub(crate) fn with_new_payload(self, payload: Bytes) -> Self {
+        self.with_payload(Some(payload)).change(|parts| parts.json = None)
+    }
+
     pub(super) fn with_field_key(mut self, key: Option<Bytes>) -> Self {
         Arc::make_mut(&mut self.0).field_key = Some(key);
         self

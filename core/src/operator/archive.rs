@@ -45,16 +45,16 @@ impl Operator {
     /// When the store fails, or the selection is from the archive.
     pub async fn archive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin_action("archive", selection, false, actor).await?;
-        Ok(self
-            .move_all(selection, |queue, row| {
-                let archived = Archived {
-                    queue: queue.to_string(),
-                    at: self.now_minus(row.age),
-                    body: row.body.clone(),
-                };
-                Some((archive_queue(), postcard::to_allocvec(&archived).ok()?.into()))
-            })
-            .await?)
+        Ok(self.move_to_archive(selection).await?)
+    }
+
+    pub(super) async fn move_to_archive(&self, selection: &Selection) -> Result<u64, StoreError> {
+        let destination = |queue: &QueueName, row: &Listed| {
+            let archived =
+                Archived { queue: queue.to_string(), at: self.now_minus(row.age), body: row.body.clone() };
+            Some((archive_queue(), postcard::to_allocvec(&archived).ok()?.into()))
+        };
+        self.move_all(selection, destination).await
     }
 
     /// Moves archived dead letters back to their queues, and returns how many still existed.

@@ -206,6 +206,14 @@ impl Selection {
         hex(&hash.finalize())
     }
 
+    /// Narrows the selection to the newest dead letter of each queue.
+    pub(super) fn retain_newest(&mut self) {
+        for part in self.parts.values_mut() {
+            part.dead_letters = Vec::from_iter(part.dead_letters.pop());
+        }
+        self.len = self.parts.values().map(|part| part.dead_letters.len()).sum();
+    }
+
     /// Returns the groups of the selected dead letters, largest first.
     #[must_use]
     pub fn groups(&self) -> &[Group] {

@@ -53,7 +53,7 @@ fn truncated_payload_gets_no_advice_about_ids() {
     worker.start();
     worker.deliver_record("", "", r#"{"id":"m-1","#);
     let shown = worker.expect_exit(3, "redrive --yes");
-    assert!(shown.contains("its JSON is truncated") && shown.contains("corrected message"), "{shown}");
+    assert!(shown.contains("its JSON is truncated") && shown.contains("--replace-payload"), "{shown}");
     assert!(["ID setting", "ID sources", "--as"].iter().all(|advice| !shown.contains(advice)), "{shown}");
 }
 

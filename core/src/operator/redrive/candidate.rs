@@ -295,9 +295,14 @@ impl Candidate {
         if matches!(decision, RedriveDecision::Run(_))
             && record.is_some_and(|record| self.is_in_doubt(record))
         {
+            let own_id = self.stored.id();
             let is_different = |other: &DeadLetterInfo| {
                 let payload = other.delivery.as_ref().map(Delivery::payload);
-                other.kind == DeadLetterKind::Operation && payload != Some(self.stored.delivery.payload())
+                // An operator has replaced the payload, and this is the original.
+                let is_original = other.is_archived && own_id.as_ref() == Some(&other.id);
+                other.kind == DeadLetterKind::Operation
+                    && payload != Some(self.stored.delivery.payload())
+                    && !is_original
             };
             match Box::pin(operator.dead_letters_of(&self.key)).await {
                 Ok(others) if !others.iter().any(is_different) => {}

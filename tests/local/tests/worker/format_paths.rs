@@ -1,5 +1,6 @@
 //! Tests that a format applies on every path to the handler, also to messages with several events.
 
+mod corrections;
 mod order_by_field;
 
 use std::sync::{Arc, Mutex};
