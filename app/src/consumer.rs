@@ -112,8 +112,6 @@ impl<K: Source> Consumer<K> {
     /// Handles each partition or queue in order even if a message fails: it blocks all later messages until it
     /// succeeds or is dead-lettered. [Durable retries](Self::durable_retries) are then off by default. If you turn them
     /// on, a message waits in place until its deadline.
-    ///
-    /// New messages overtake those that wait in the store already, so let these finish before you deploy this call.
     pub fn strict_partition_order(self) -> Self {
         self.configure(WorkerBuilder::strict_partition_order)
     }

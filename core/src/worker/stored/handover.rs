@@ -4,6 +4,9 @@
 //! causes a redelivery. Its key is now *held*: the later messages of that key, its *followers*, move into the store
 //! without running. A message that can't be stored waits in place.
 //!
+//! An ordered worker without durable retries stores nothing, but respects the keys that an earlier deployment has left
+//! held: their followers wait in place.
+//!
 //! A handover needs no epoch. Whatever a previous owner can still store is unsettled, so the new owner receives it too,
 //! and the message's record decides between them.
 //!
@@ -55,6 +58,7 @@ const MAX_FIRST_DELAY: Duration = Duration::from_secs(5);
 
 /// The state that all handovers of a worker share.
 pub(in crate::worker) struct Handovers {
+    has_durable_retries: bool,
     holds_keys: bool,
     order_rule: OrderRule,
     waits_in_place: bool,
@@ -89,19 +93,27 @@ enum Obstacle {
 }
 
 impl Handovers {
-    /// Returns `None` without durable retries, and for jobs, which are in the store already.
+    /// Returns `None` if the worker neither stores a broker's messages nor waits for stored ones.
     pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes, order_rule: OrderRule) -> Option<Self> {
-        let has_broker = is_consumer_queue(&flow.queue);
-        let retries = flow.retries.durable.filter(|_| has_broker)?;
-        Some(Self {
-            holds_keys: lanes != Lanes::None && !retries.overtake,
+        let retries = flow.retries.durable;
+        let holds_keys = lanes != Lanes::None && !retries.is_some_and(|retries| retries.overtake);
+        let is_needed = retries.is_some() || (holds_keys && ordered_queue(flow).is_ok());
+        let waits_in_place = retries.is_none_or(|retries| retries.waits_in_place);
+        (is_needed && is_consumer_queue(&flow.queue)).then(|| Self {
+            has_durable_retries: retries.is_some(),
+            holds_keys,
             order_rule,
-            waits_in_place: retries.waits_in_place,
-            looks_up_keys: flow.is_own_loop && !retries.waits_in_place,
+            waits_in_place,
+            looks_up_keys: flow.is_own_loop && !waits_in_place,
             held: HeldKeys::default(),
-            capacity: Capacity::new(flow, retries.limit),
+            capacity: Capacity::new(flow, retries.and_then(|retries| retries.limit)),
             calls: Calls::default(),
         })
+    }
+
+    /// Returns whether the store may have messages that a delivery must follow, or is a duplicate of.
+    fn may_have_stored(&self) -> bool {
+        self.has_durable_retries || !self.held.is_empty()
     }
 
     /// Returns the order hash of the key that `delivery` holds while it waits, if any.
@@ -115,6 +127,12 @@ impl Handovers {
 
     /// Returns the request that stores `item` as a follower.
     fn request(&self, item: &InFlight) -> Result<Handover, Obstacle> {
+        if self.waits_in_place && item.is_follower() {
+            return Err(Obstacle::Unstorable(
+                "earlier messages of its key are still in the store; `einmal queue retries` lists them, and if a dead \
+                 letter holds the key, run `einmal redrive` or `einmal archive`",
+            ));
+        }
         self.request_within(item, Some(&self.capacity))
     }
 
@@ -157,8 +175,14 @@ impl Handovers {
 }
 
 impl Shared {
-    /// Returns the worker's handovers if they apply to `item` now. Stored messages run only under `Enforce`.
+    /// Returns the worker's handovers if they apply to `item` now.
     pub(in crate::worker) fn handovers_for(&self, item: &InFlight) -> Option<&Handovers> {
+        self.held_keys_for(item).filter(|handovers| handovers.may_have_stored())
+    }
+
+    /// Like [`handovers_for`](Self::handovers_for), but also before the held keys are known. Stored messages run only
+    /// under `Enforce`.
+    fn held_keys_for(&self, item: &InFlight) -> Option<&Handovers> {
         self.handover.as_ref().filter(|_| !item.message.is_queued() && self.flow.mode.get().is_enforced())
     }
 }
@@ -201,7 +225,7 @@ pub(in crate::worker) async fn hand_over(
         return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
     }
     let cause = item.cause_of_wait(why, retry_after, Duration::ZERO);
-    if location::choose(item.origin(/* may_hand_over */ true), cause, order) != WaitLocation::Handover {
+    if location::choose(item.origin(handovers.has_durable_retries), cause, order) != WaitLocation::Handover {
         return Err(wait_reason);
     }
     let request = handovers.retry_request(item, retry_after);

@@ -34,7 +34,7 @@ impl InFlight {
 
     /// Returns whether the held keys of its assignment have yet to be loaded, or its own key to be looked up.
     pub(in crate::worker) fn awaits_held_keys(&self) -> bool {
-        self.shared.handovers_for(self).is_some_and(|handovers| {
+        self.shared.held_keys_for(self).is_some_and(|handovers| {
             if handovers.looks_up_keys {
                 return self.awaits_lookup();
             }
@@ -52,7 +52,7 @@ pub(in crate::worker) async fn hand_over_followers(
 ) -> Option<Disposition> {
     let flow = &*shared.flow;
     let head = deliveries.front_mut()?;
-    let handovers = shared.handovers_for(head)?;
+    let handovers = shared.held_keys_for(head)?;
     if head.awaits_lookup() {
         if let Err(error) = look_up(flow, handovers, deliveries).await {
             return Some(Disposition::Unsettled(Unsettled::Store(error)));

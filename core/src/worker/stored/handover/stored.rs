@@ -26,7 +26,7 @@ pub(in crate::worker) async fn release_claims_of_stored(
     items: &mut [InFlight],
     claims: &mut [Claimed],
 ) {
-    if shared.handover.is_some() {
+    if shared.handover.as_ref().is_some_and(Handovers::may_have_stored) {
         release(shared, items, claims).await;
     }
     let flow = &shared.flow;
@@ -45,7 +45,8 @@ pub(in crate::worker) async fn release_claims_of_stored(
 async fn record_unless_stored(shared: &Shared, item: &mut InFlight) {
     let flow = &shared.flow;
     if !item.handover.was_only_in_broker {
-        let may_be_stored = shared.handover.is_some() && item.can_hand_over();
+        let may_be_stored =
+            shared.handover.as_ref().is_some_and(Handovers::may_have_stored) && item.can_hand_over();
         item.handover.was_only_in_broker =
             match (item.handover.is_stored, item.message.dedup_key().filter(|_| may_be_stored).map(entry_id))
             {

@@ -9,7 +9,7 @@ use einmal::{Context, Failure, FjallConfig, FjallStore, FjallTx, Policy, Reply, 
 use einmal_test_support::logs::TraceCapture;
 
 use super::fixture::{Scene, push};
-use crate::common::controlled::Rig;
+use crate::common::controlled::{Rig, assert_degraded};
 use crate::common::*;
 
 fn with_defaults(scene: &Scene) -> WorkerBuilder<Rig> {
@@ -56,6 +56,35 @@ async fn strict_partition_order_waits_in_place() {
     scene.heal().await;
     drive(&scene.rig.clock, running.source.wait_all()).await;
     assert_eq!(scene.done(), "a1 b1");
+}
+
+#[tokio::test]
+async fn stored_messages_finish_first_after_a_deploy_that_stops_storing() {
+    type Change = fn(WorkerBuilder<Rig>) -> WorkerBuilder<Rig>;
+    let changes: [(Change, &str); 3] = [
+        (|builder| builder.strict_partition_order(), "b1 a1 a2 a3 b2"),
+        (|builder| builder.durable_retries(None), "b1 a1 a2 a3 b2"),
+        (|builder| builder.durable_retries(None).order_by_key(), "b1 b2 a1 a2 a3"),
+    ];
+    for (change, expected) in changes {
+        let scene = Scene::failing("a1");
+        let mut old = scene.start(scene.builder(Lanes::Partition));
+        let mut new = scene.start(change(with_defaults(&scene)));
+        // The new replica has loaded the held keys before the old one stores a message.
+        push(&mut new, "b1").await;
+        new.source.lose();
+        push(&mut old, "a1 a2").await;
+        old.kill().await;
+        new.source.reassign();
+        push(&mut new, "a2 a3 b2").await;
+        scene.rig.wait(40 * SECOND).await;
+        assert_eq!(scene.stored().await, 2);
+        assert_degraded(&new, &["earlier messages of its key are still in the store"]);
+
+        scene.heal().await;
+        scene.rig.wait(20 * SECOND).await;
+        assert_eq!(scene.done(), expected);
+    }
 }
 
 #[tokio::test]

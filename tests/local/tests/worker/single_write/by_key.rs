@@ -127,12 +127,21 @@ impl Consumer {
         drop(self.running.source.push(delivery_from(partition, self.offset, id).with_key(key)));
     }
 
+    /// Lets the consumer load its held keys, because until then each key runs by itself.
+    async fn warm_up(&mut self) {
+        self.send(0, "first");
+        with_timeout(self.running.source.wait_all()).await;
+        self.app.calls.lock().unwrap().clear();
+        self.app.runs.store(0, Relaxed);
+    }
+
     async fn consume_backlog(&mut self, partitions: i32) {
+        let ran_before = self.running.worker.summary().ran_ok;
         for (number, partition) in (0..MESSAGES).zip((0..partitions).cycle()) {
             self.send(partition, &format!("m{number}"));
         }
         with_timeout(self.running.source.wait_all()).await;
-        assert_eq!(self.running.worker.summary().ran_ok, MESSAGES as u64);
+        assert_eq!(self.running.worker.summary().ran_ok - ran_before, MESSAGES as u64);
     }
 }
 
@@ -144,6 +153,7 @@ async fn busy_consumer_by_key_shares_its_lookups_and_leaves_no_connection_idle()
         // With fewer handlers, fewer claimed messages wait.
         for (partitions, handlers, min_shared) in [(1, 64, 20), (6, 64, 20), (1, 24, 8)] {
             let mut consumer = Consumer::start(|builder| builder.inbox_mode(mode).concurrency(handlers));
+            consumer.warm_up().await;
             consumer.consume_backlog(partitions).await;
             let (claims, begins) = (consumer.app.times_of(claim).len(), consumer.app.times_of(begin));
             println!("{mode:?}, {partitions} partitions, {handlers} handlers: {claims} calls");
