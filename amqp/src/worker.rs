@@ -232,6 +232,9 @@ impl Adapter for AmqpConfig {
         let policy = self.fit_time_limit(policy)?;
         settings = settings.policy(policy);
         let queue = self.queue().to_owned();
+        if matches!(self.order_key, crate::OrderKey::Header(_)) && worker_config.lanes == Lanes::Key {
+            einmal::__private::ask_for_order(&mut settings);
+        }
         if self.order_key == crate::OrderKey::RoutingKey {
             einmal::__private::ignore_ordering_key(&mut settings, &queue);
         } else if settings.id_sources().missing() == einmal::MissingIdPolicy::Content {

@@ -225,6 +225,10 @@ impl<H: BatchHandler, M: for<'a> Middleware<'a>> BatchHandler for Layered<H, M> 
     async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure> {
         self.around(&batch, self.inner.handle(batch.clone())).await
     }
+
+    fn may_succeed_after_failure(&self) -> bool {
+        self.inner.may_succeed_after_failure()
+    }
 }
 
 #[async_trait]
@@ -274,6 +278,10 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
 
     async fn run_batch(&self, batch: Batch<'_>) -> Result<Effects, Failure> {
         self.0.around(batch.contexts(), self.0.inner.run_batch(batch)).await
+    }
+
+    fn may_succeed_after_failure(&self) -> bool {
+        self.0.inner.may_succeed_after_failure()
     }
 
     fn uses_transactions(&self) -> bool {

@@ -190,7 +190,9 @@ pub mod __private {
     pub use crate::operator::replace::Replacement;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
-    pub use crate::settings::{clock_of, for_harness, ignore_ordering_key, warn_if_offsets_are_needed};
+    pub use crate::settings::{
+        ask_for_order, clock_of, for_harness, ignore_ordering_key, warn_if_offsets_are_needed,
+    };
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::config::with_test_format;
     pub use crate::store::local::closing::StoreUsers;

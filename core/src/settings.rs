@@ -64,6 +64,8 @@ pub struct Settings {
     originals: Originals,
     /// Set for the worker of a job queue.
     pub(crate) job_queue: Option<QueueName>,
+    /// Whether the program has asked for the order of each key, as opposed to an order that its source keeps unasked.
+    pub(crate) asks_for_order: bool,
     sources: Option<Sources>,
     spans: Spans,
     pub(crate) mode: ModeSwitch,
@@ -98,6 +100,7 @@ impl Default for Settings {
             stores_dead_letters: false,
             originals: Originals::default(),
             job_queue: None,
+            asks_for_order: false,
             sources: None,
             spans: Spans::default(),
             mode: ModeSwitch::default(),
@@ -116,6 +119,11 @@ impl Default for Settings {
 /// stream, so one failing message would hold all others.
 pub fn ignore_ordering_key(settings: &mut Settings, key: &str) {
     settings.ignored_key = Some(key.into());
+}
+
+/// For adapters: records that the program has asked for the order of each key, by choosing the source of that key.
+pub const fn ask_for_order(settings: &mut Settings) {
+    settings.asks_for_order = true;
 }
 
 /// For the test harness: limits the attempts as a consumer with durable retries does.

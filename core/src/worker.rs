@@ -256,12 +256,19 @@ struct BatchLimits {
     max_len: usize,
     /// How long a partial batch waits for more messages.
     linger: Duration,
+    /// Whether a batch has only one message of each key, because the handler could complete it after an earlier one
+    /// has failed.
+    has_distinct_keys: bool,
 }
 
 impl Shared {
     /// Returns the limits of a batch in `mode`. Batches are formed only under `Enforce`.
     fn batch(&self, mode: Mode) -> Option<BatchLimits> {
         self.batch.filter(|_| mode.is_enforced())
+    }
+
+    fn batches_have_distinct_keys(&self) -> bool {
+        self.batch.is_some_and(|batch| batch.has_distinct_keys)
     }
 
     /// Returns whether the handler takes batches itself, and does not merely share transactions.
@@ -299,7 +306,13 @@ impl Worker {
         config: WorkerConfig,
     ) -> Result<Self, InvalidSetting> {
         let handler = Arc::<H>::clone(&idempotent.handler);
-        Self::from_flow(Arc::clone(&idempotent.flow), handler, config, OrderRule::default())
+        Self::from_flow(
+            Arc::clone(&idempotent.flow),
+            handler,
+            config,
+            OrderRule::default(),
+            /* asks_for_order */ false,
+        )
     }
 
     fn from_flow(
@@ -307,6 +320,7 @@ impl Worker {
         handler: Arc<dyn Run>,
         config: WorkerConfig,
         order_rule: OrderRule,
+        asks_for_order: bool,
     ) -> Result<Self, InvalidSetting> {
         let limits = config.limits;
         within("limits.deliveries", &limits.deliveries, 1..=1_000_000)?;
@@ -317,7 +331,13 @@ impl Worker {
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
         let health = HealthCell::default();
         health.include(flow.client.store.health());
-        let batch = handler.batch(&flow.policy).map(|(max_len, linger)| BatchLimits { max_len, linger });
+        let may_overtake = flow.retries.durable.is_some_and(|retries| retries.overtake);
+        let has_distinct_keys = asks_for_order && !may_overtake && handler.may_succeed_after_failure();
+        let batch = handler.batch(&flow.policy).map(|(max_len, linger)| BatchLimits {
+            max_len,
+            linger,
+            has_distinct_keys,
+        });
         let slots = Arc::new(Semaphore::new(limits.handlers));
         let by_partition = order_rule.orders_by_key();
         let fair = |permits| FairSemaphore::new(permits, Arc::clone(&flow.clock), by_partition);

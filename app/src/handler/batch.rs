@@ -58,6 +58,10 @@ where
     async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure> {
         self.call_batch(batch, &mut ()).await
     }
+
+    fn may_succeed_after_failure(&self) -> bool {
+        <F::Value as IntoResults>::IS_FOR_EACH_MESSAGE
+    }
 }
 
 impl<S: DedupStore, F, Args: 'static, T, St: 'static, Given> IntoHandler<S>

@@ -93,11 +93,17 @@ impl<T: Serialize> IntoReply for axum::Json<T> {
     note = "return `Ok(())`, or `Ok` with a `Vec` that has a `Result` for each message"
 )]
 pub trait IntoResults {
+    /// Whether the messages of one batch can have different results.
+    #[doc(hidden)]
+    const IS_FOR_EACH_MESSAGE: bool = true;
+
     /// Returns the results for a batch of this many `messages`.
     fn into_results(self, messages: usize) -> Answers;
 }
 
 impl IntoResults for () {
+    const IS_FOR_EACH_MESSAGE: bool = false;
+
     fn into_results(self, messages: usize) -> Answers {
         (0..messages).map(|_| Ok(Reply::none())).collect()
     }

@@ -22,8 +22,9 @@ pub type Answers = Vec<Result<Reply, Failure>>;
 /// batch handler.
 ///
 /// A batch is never empty and contains no duplicates. Each message keeps its own claim, attempts, outcome and
-/// dead letter. Every `Ok` result is stored, even after a failure, so stop at the first failure to preserve a lane's
-/// order.
+/// dead letter. Every `Ok` result is stored, even after a failure. So under
+/// [`order_by_key`](crate::worker::WorkerBuilder::order_by_key) and for jobs, a batch has only one message of each
+/// ordering key. To preserve any other order, stop at the first failure.
 ///
 /// A wrong number of results or a refused commit bisects the batch, as an error does. If a half exceeds the time
 /// limit, each of its messages runs by itself, as does every retry. [`Failure::unavailable`] bisects the batch
@@ -62,6 +63,12 @@ pub trait BatchHandler: Send + Sync + 'static {
     /// # Errors
     /// An error, panic or timeout counts no attempt. The batch is bisected until the failing message is isolated.
     async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure>;
+
+    /// Returns whether a success can follow a failure in the results.
+    #[doc(hidden)]
+    fn may_succeed_after_failure(&self) -> bool {
+        true
+    }
 }
 
 #[async_trait]
@@ -114,6 +121,10 @@ impl<H: BatchHandler> Run for Batched<H> {
     async fn run_batch(&self, batch: Batch<'_>) -> Result<Effects, Failure> {
         check_result_count(self.0.handle(batch.contexts.to_vec()).await?, batch.contexts.len())
             .map(Effects::new)
+    }
+
+    fn may_succeed_after_failure(&self) -> bool {
+        self.0.may_succeed_after_failure()
     }
 }
 

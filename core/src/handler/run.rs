@@ -81,6 +81,12 @@ pub trait Run: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether a batch can complete a message that comes after a failed one.
+    #[doc(hidden)]
+    fn may_succeed_after_failure(&self) -> bool {
+        false
+    }
+
     /// Returns whether the handler, or one of its routes, writes in the store's transactions.
     #[doc(hidden)]
     fn uses_transactions(&self) -> bool {

@@ -140,6 +140,8 @@ impl Adapter for Jobs {
             ));
         }
         chosen.settings = chosen.settings.clock(Arc::clone(&self.shared.store.clock));
+        // A job has an ordering key only if the program has given it one.
+        chosen.settings.asks_for_order = true;
         let worker =
             build(&self.shared.queue, chosen, |settings| settings.dead_letters(self.clone()), worker)?;
         if worker.store().is_different_store(&self.shared.local) {

@@ -482,6 +482,7 @@ impl WorkerParts {
             settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
         }
         let ignored_key = settings.ignored_key.clone();
+        let asks_for_order = settings.asks_for_order || choices.orders_by_key();
         let report = WorkerReport::new(&settings, config);
         let flow = checked_flow(Arc::clone(&store), &*handler, settings)?;
         let is_loop_with_retries = flow.is_own_loop && flow.retries.durable.is_some();
@@ -504,6 +505,6 @@ impl WorkerParts {
                  there; run only one worker process, or use a shared store"
             );
         }
-        Worker::from_flow(flow, handler, config, order_rule)
+        Worker::from_flow(flow, handler, config, order_rule, asks_for_order)
     }
 }

@@ -13,11 +13,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::worker::{Lanes, Limits, Summary, Worker, WorkerConfig, WorkerError};
 use einmal::{
-    Backoff, Clock, Context, DedupKey, DedupStore, Delivery, Failure, Handler, Header, Idempotent,
-    MemoryConfig, MemoryStore, MessageId, Policy, PolicyBuilder, Position, Reply, Scope, Settings,
+    Answers, Backoff, BatchHandler, Clock, Context, DedupKey, DedupStore, Delivery, Failure, Handler, Header,
+    Idempotent, MemoryConfig, MemoryStore, MessageId, Policy, PolicyBuilder, Position, Reply, Scope,
+    Settings,
 };
 use einmal_services::wait::until_yielding;
 pub use einmal_testkit::MemoryDeadLetters;
@@ -33,6 +35,21 @@ pub const LEASE: Duration = Duration::from_secs(30);
 pub const SCOPE: &str = "orders";
 /// The real time after which a wait fails, so that a broken test does not hang.
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Treats a batch handler like one that returns `Ok(())`, so that its batches can have several messages of one key.
+#[derive(Clone, Debug)]
+pub struct AllOrNothing<H>(pub H);
+
+#[async_trait]
+impl<H: BatchHandler> BatchHandler for AllOrNothing<H> {
+    async fn handle(&self, batch: Vec<Context>) -> Result<Answers, Failure> {
+        self.0.handle(batch).await
+    }
+
+    fn may_succeed_after_failure(&self) -> bool {
+        false
+    }
+}
 
 pub fn key(id: &str) -> DedupKey {
     DedupKey::new(Scope::new(SCOPE).unwrap(), MessageId::new(id).unwrap())

@@ -1,6 +1,7 @@
 //! Durable retries on real servers. A message's ID and payload are its number, and its key is that number's last digit.
 
 mod adapters;
+mod batch_order;
 mod deploys;
 mod inbox;
 mod incidents;

@@ -123,7 +123,7 @@ impl InFlight {
     pub(in crate::worker) async fn wait_for_batch(&mut self, batch_len: usize, arrived: &Notify) -> bool {
         let flow = &self.shared.flow;
         let closing = self.closing();
-        let Some(BatchLimits { max_len: max, linger: wait }) = self.shared.batch(flow.mode.get()) else {
+        let Some(BatchLimits { max_len: max, linger: wait, .. }) = self.shared.batch(flow.mode.get()) else {
             return false;
         };
         if batch_len >= max {

@@ -93,7 +93,7 @@ impl KeyGate {
         let (sender, events) = unbounded_channel();
         let keys = Keys::new(Arc::clone(shared), tasks.clone(), sender.clone());
         match shared.batch {
-            Some(batch) => tasks.spawn(run(keys, Batches::new(batch.max_len, batch.linger), events)),
+            Some(batch) => tasks.spawn(run(keys, Batches::new(batch), events)),
             None => tasks.spawn(run(keys, Singles::new(Arc::clone(unordered)), events)),
         }
         Self(sender)

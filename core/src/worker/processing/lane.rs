@@ -74,6 +74,7 @@ pub(in crate::worker) async fn process(
     let _counted = if id.is_from_broker() && !is_gated { Some(count_broker_lane(&shared)) } else { None };
     let mut lane = Lane::new(&shared, &queues, &id);
     let mut last_turn_len = 0;
+    let has_batches_of_one = id.is_record_key() && shared.batches_have_distinct_keys();
     loop {
         lane.fill();
         let len = lane.deliveries.len();
@@ -83,7 +84,8 @@ pub(in crate::worker) async fn process(
             lane.backlog.can_offload = head.can_offload();
             // If the head has waited for its batch to fill, the next round takes the new deliveries first.
             let may_take_turn = wait_reason.is_none()
-                && !lane.pipeline.write_during(head.wait_for_batch(len, &arrived)).await;
+                && (has_batches_of_one
+                    || !lane.pipeline.write_during(head.wait_for_batch(len, &arrived)).await);
             if may_take_turn {
                 match lane.take_turn().await {
                     Err(Interrupted::HeadWaits(reason)) => wait_reason = Some(reason),
@@ -105,10 +107,12 @@ pub(in crate::worker) async fn process(
             return;
         }
 
-        if is_gated && lane.is_no_longer_needed(last_turn_len) {
+        // Here, each of the key's further messages would need a call of its own.
+        let has_advanced = wait_reason.is_none() && lane.deliveries.len() < len && !lane.streak.has_begun();
+        if is_gated && (lane.is_no_longer_needed(last_turn_len) || has_batches_of_one && has_advanced) {
             let is_stored = lane.pipeline.drain_to(0).await;
             if is_stored {
-                return;
+                return lane.return_to_queue();
             }
         }
         if wait_reason.is_some() || lane.pipeline.has_failed_write() {

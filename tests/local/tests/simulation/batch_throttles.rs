@@ -74,6 +74,8 @@ struct Scenario {
     error_after: Option<Duration>,
     /// The keys whose messages are `unavailable` in a call that is accepted.
     down_in_call: BTreeSet<usize>,
+    /// Whether the handler may complete a message after another one has failed, as opposed to returning `Ok(())`.
+    has_separate_results: bool,
     /// The offset of a message that can't move into the store.
     unstorable: Option<i64>,
 }
@@ -113,6 +115,7 @@ impl Scenario {
             fails_after_limit: false,
             error_after: None,
             down_in_call: BTreeSet::new(),
+            has_separate_results: false,
             unstorable: None,
         }
     }
@@ -179,6 +182,10 @@ impl BatchHandler for Api {
         state.done.extend(ids.iter().filter(|id| !is_down(id)));
         let answer = |id| if is_down(id) { Err(Failure::unavailable("down")) } else { Ok(Reply::none()) };
         Ok(ids.iter().map(answer).collect())
+    }
+
+    fn may_succeed_after_failure(&self) -> bool {
+        self.0.has_separate_results || !self.0.down_in_call.is_empty()
     }
 }
 
@@ -468,6 +475,15 @@ fn offloaded_backlog_returns_in_large_batches() {
         scenario.refetch_time = 5 * SECOND;
     });
     assert!(state.offloaded > 1000 && state.accepted <= 400, "{} calls", state.accepted);
+}
+
+#[test]
+fn batches_with_one_message_of_each_key_stay_large_after_a_crash() {
+    let (state, _) = drain_with(1000, |scenario| {
+        (scenario.reaction, scenario.interval) = (Reaction::Waits(Duration::ZERO), SECOND);
+        (scenario.crash, scenario.has_separate_results) = (Some((15 * SECOND, 6 * SECOND)), true);
+    });
+    assert!(state.accepted <= 280, "{} calls", state.accepted);
 }
 
 /// Returns the calls of a waiting handler whose process is killed, and replaced after this time. Full batches would

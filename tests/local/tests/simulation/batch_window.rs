@@ -12,6 +12,7 @@ use einmal::{
 };
 use einmal_services::short_or_long;
 use einmal_test_support::logs::Logs;
+use einmal_test_support::worker::AllOrNothing;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
@@ -157,7 +158,9 @@ fn run(traffic: Traffic, respond: impl FnMut(Duration, &[usize]) -> Response + S
             .policy(Policy::builder().max_age(traffic.max_age).build().unwrap())
             .durable_retries(traffic.is_durable.then(DurableRetries::default));
         let builder = if traffic.is_ordered { builder.order_by_key() } else { builder.lanes(Lanes::None) };
-        let worker = builder.build_batch(MemoryStore::new(MemoryConfig::default(), clock), handler).unwrap();
+        let worker = builder
+            .build_batch(MemoryStore::new(MemoryConfig::default(), clock), AllOrNothing(handler))
+            .unwrap();
         let (source, receiver) = mpsc::channel(2 * keys.len());
         tokio::spawn(async move { worker.run(receiver, CancellationToken::new()).await });
         let mut offsets = 0..;

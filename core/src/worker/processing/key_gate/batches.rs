@@ -14,10 +14,10 @@ use futures_util::stream::FuturesUnordered;
 
 use super::keys::{Key, Keys};
 use super::{Event, ReadyKeys};
-use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::lane::mixed;
 use crate::worker::processing::ordering::LaneId;
+use crate::worker::{BatchLimits, Shared};
 
 const MAX_DELAY: Duration = Duration::from_millis(100);
 
@@ -36,6 +36,8 @@ fn max_delay(shared: &Shared, batch_size: usize) -> Duration {
 
 pub(super) struct Batches {
     max: usize,
+    /// The most messages of one key in a batch.
+    max_per_key: usize,
     linger: Duration,
     partitions: BTreeMap<PartitionId, Partition>,
     slot_requests: FuturesUnordered<BoxFuture<'static, PartitionId>>,
@@ -60,7 +62,7 @@ impl PartitionId {
 #[derive(Default)]
 struct Partition {
     ready: VecDeque<usize>,
-    /// The number of messages that the ready keys have.
+    /// The number of messages that the ready keys can add to batches now.
     messages: usize,
     /// When the oldest of those was received, or `None` if that must be determined again.
     oldest: Option<Duration>,
@@ -80,8 +82,9 @@ enum SlotRequest {
 }
 
 impl Batches {
-    pub(super) fn new(max: usize, linger: Duration) -> Self {
-        Self { max, linger, partitions: BTreeMap::new(), slot_requests: FuturesUnordered::new() }
+    pub(super) fn new(BatchLimits { max_len: max, linger, has_distinct_keys }: BatchLimits) -> Self {
+        let max_per_key = if has_distinct_keys { 1 } else { usize::MAX };
+        Self { max, max_per_key, linger, partitions: BTreeMap::new(), slot_requests: FuturesUnordered::new() }
     }
 }
 
@@ -94,14 +97,15 @@ impl Partition {
         Some(if self.running_batches == 0 { lingered } else { lingered.max(self.last_start + max_delay) })
     }
 
-    fn start(&mut self, id: PartitionId, keys: &mut Keys, max: usize, now: Duration) {
+    fn start(&mut self, id: PartitionId, keys: &mut Keys, (max, max_per_key): (usize, usize), now: Duration) {
         let mut items = Vec::with_capacity(self.messages.min(max));
         while items.len() < max
             && let Some(key) = self.ready.pop_front()
         {
-            self.messages -= keys.take(key, max - items.len(), now, &mut items);
+            self.messages -=
+                keys.take(key, max_per_key.min(max - items.len()), now, &mut items).min(max_per_key);
         }
-        if let Some(first) = items.first().filter(|_| items.len() < max) {
+        if let Some(first) = items.first().filter(|_| items.len() < max && max_per_key > 1) {
             first.warn_if_capped(max, false);
         }
         (self.oldest, self.last_start) = (None, now);
@@ -121,13 +125,16 @@ impl ReadyKeys for Batches {
         let (Some(key), Some(head)) = (keys.get(index), keys.head(index)) else { return false };
         let partition = self.partitions.entry(PartitionId::of(key)).or_default();
         partition.ready.push_back(index);
-        partition.messages += key.waiting.len();
+        partition.messages += key.waiting.len().min(self.max_per_key);
         partition.oldest = partition.oldest.min(Some(head.received_at));
         true
     }
 
     fn record_arrival(&mut self, key: &Key) {
-        self.partitions.entry(PartitionId::of(key)).or_default().messages += 1;
+        // A key that was added has a message already.
+        if self.max_per_key > 1 {
+            self.partitions.entry(PartitionId::of(key)).or_default().messages += 1;
+        }
     }
 
     fn record_batch_end(&mut self, id: &PartitionId) {
@@ -137,7 +144,10 @@ impl ReadyKeys for Batches {
     fn retain(&mut self, keys: &mut Keys, stays: fn(&mut Keys, usize) -> bool) {
         self.partitions.retain(|_, partition| {
             partition.ready.retain(|&key| stays(keys, key));
-            let lengths = partition.ready.iter().filter_map(|&key| Some(keys.get(key)?.waiting.len()));
+            let lengths = partition
+                .ready
+                .iter()
+                .filter_map(|&key| Some(keys.get(key)?.waiting.len().min(self.max_per_key)));
             (partition.messages, partition.oldest) = (lengths.sum(), None);
             partition.messages > 0
                 || partition.running_batches > 0
@@ -154,7 +164,7 @@ impl ReadyKeys for Batches {
                 partition.slot_request = SlotRequest::None;
             }
             while partition.messages >= self.max {
-                partition.start(id.clone(), keys, self.max, now);
+                partition.start(id.clone(), keys, (self.max, self.max_per_key), now);
             }
             let due_at = partition.due_at(keys, self.linger, max_delay)?;
             if now < due_at {
@@ -162,7 +172,7 @@ impl ReadyKeys for Batches {
             }
             let has_slot = partition.running_batches == 0 || keys.shared.slots.available_permits() > 0;
             if is_granted || (has_slot && has_room) {
-                partition.start(id.clone(), keys, self.max, now);
+                partition.start(id.clone(), keys, (self.max, self.max_per_key), now);
             } else if partition.slot_request == SlotRequest::None {
                 partition.slot_request = SlotRequest::Waiting;
                 let shared = Arc::clone(&keys.shared);

@@ -1,9 +1,11 @@
 //! The stages of one *turn* of a lane, in which it acquires capacity, claims messages from its head and runs them.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Lane;
 use crate::clock::timeout;
@@ -83,7 +85,7 @@ impl Lane<'_> {
             self.deliveries.pop_front();
             return Err(HeadChanged);
         }
-        if is_throttled {
+        if is_throttled || self.shared.batches_have_distinct_keys() {
             // Deliveries return a few at a time, which would make for many small batches.
             let rest = join_all(self.deliveries.iter_mut().take(count).map(InFlight::load));
             self.pipeline.write_during(timeout(clock, OFFLOAD_AFTER, rest)).await;
@@ -210,7 +212,20 @@ impl Lane<'_> {
         let is_ready = |item: &&InFlight| {
             !item.message.awaits_decoding(flow) && !item.awaits_handover() && !item.awaits_lookup()
         };
-        self.deliveries.iter().take(self.loaded_count(max)).take_while(is_ready).count()
+        let ready = self.deliveries.iter().take(self.loaded_count(max)).take_while(is_ready);
+        if !self.shared.batches_have_distinct_keys() {
+            return ready.count();
+        }
+        let mut keys = HashSet::new();
+        ready.take_while(|item| self.order_hash(item).is_none_or(|key| keys.insert(key))).count()
+    }
+
+    /// Returns a hash that the messages of one ordering key share.
+    fn order_hash(&self, item: &InFlight) -> Option<u64> {
+        match item.message.queued() {
+            Some(entry) => Some(entry.place.order),
+            None => self.shared.order_rule.key(&item.message.delivery).map(|key| xxh3_64(key)),
+        }
     }
 
     /// Runs the claimed messages, and releases the claims that are left.

@@ -30,10 +30,15 @@ impl QueueSource<'_> {
             let count = entries.len();
             for (index, entry) in entries.into_iter().enumerate() {
                 let ends = (index == 0, index + 1 == count);
-                arrived.extend(self.decode(entry, &run, ends, group.permit.clone(), is_pooled));
+                let incoming = self.decode(entry, &run, ends, group.permit.clone(), is_pooled);
+                arrived.extend(incoming.map(|incoming| (index, incoming)));
             }
         }
-        arrived
+        // The runs take turns, because a batch ends before the second message of a key.
+        if self.shared.batches_have_distinct_keys() {
+            arrived.sort_by_key(|(index, _)| *index);
+        }
+        arrived.into_iter().map(|(_, incoming)| incoming).collect()
     }
 
     /// Turns an entry of `run` into a delivery. An unreadable entry is dead-lettered instead.

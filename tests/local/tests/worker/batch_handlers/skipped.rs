@@ -51,7 +51,7 @@ impl Scene {
         let worker = if in_tx {
             builder.build_batch_in_tx(store, handler)
         } else {
-            builder.build_batch(store, handler)
+            builder.build_batch(store, AllOrNothing(handler))
         };
         run(worker.unwrap())
     }

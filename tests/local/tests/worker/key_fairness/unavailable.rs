@@ -164,7 +164,7 @@ impl Scene {
         let (client, shared_tx) =
             (database.connect(Arc::new(Direct)), Policy::builder().shared_tx(32).build().unwrap());
         let worker = match case.style {
-            Style::Batch => builder.build_batch(rig.store(), handler),
+            Style::Batch => builder.build_batch(rig.store(), AllOrNothing(handler)),
             Style::BatchInTx => builder.build_batch_in_tx(client, handler),
             Style::SharedTx => builder.policy(shared_tx).build_in_tx(client, handler),
             Style::SharedTxWithoutSavepoints => builder.policy(shared_tx).build_in_tx(inbox.clone(), handler),
