@@ -135,8 +135,8 @@ impl<K: Source> Consumer<K> {
 
     /// Sets the [`DurableRetries`], with which a failing message delays only its own key, or turns them off with `None`.
     ///
-    /// The store holds the only copy of a waiting message. So they are on by default only for jobs, an inbox,
-    /// an embedded store, and a store that loses nothing in a failover. On other stores, this call accepts the risk.
+    /// The store holds the only copy of a waiting message. So they are on by default only for jobs, and on a durable
+    /// store. On other stores, this call accepts the risk.
     /// They are also off by default with [`strict_partition_order`](Self::strict_partition_order), with RabbitMQ's
     /// replies, and in [your own loop](Self::from_loop).
     ///

@@ -128,7 +128,7 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Idempotent<S, BatchedInTx<S, H
 
 impl<S: DedupStore, H> Idempotent<S, H> {
     pub(crate) fn from_parts(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        let flow = Arc::new(settings.flow(Arc::<S>::clone(&store), false)?);
+        let flow = Arc::new(settings.flow(Arc::<S>::clone(&store))?);
         Ok(Self { flow, store, handler: Arc::new(handler) })
     }
 

@@ -356,9 +356,8 @@ impl Settings {
         self
     }
 
-    /// Validates the settings against `store`, and builds the flow. `is_inbox` says whether the handler writes in the
-    /// store's transactions.
-    pub(crate) fn flow(mut self, store: Arc<dyn DedupStore>, is_inbox: bool) -> Result<Flow, InvalidSetting> {
+    /// Validates the settings against `store`, and builds the flow.
+    pub(crate) fn flow(mut self, store: Arc<dyn DedupStore>) -> Result<Flow, InvalidSetting> {
         if self.recover.is_some() {
             self.policy = self.policy.with_recovery();
         }
@@ -367,8 +366,7 @@ impl Settings {
         self.order_field.iter().try_for_each(OrderField::check)?;
         self.identify.check()?;
         self.fingerprint.check()?;
-        let retries =
-            resolve(&self.policy, &self.retry_setup, self.runner, &StoreSupport::new(&*store, is_inbox))?;
+        let retries = resolve(&self.policy, &self.retry_setup, self.runner, &StoreSupport::new(&*store))?;
         self.control.breaker = retries.breaker;
         self.stores_dead_letters |= retries.durable.is_some_and(|durable| durable.dead_letter_holds_key);
         let pause = PauseState::new(self.control.pause.clone());

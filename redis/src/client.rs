@@ -46,7 +46,7 @@ use redis::{Cmd, FromRedisValue};
 
 use self::cached::Cached;
 pub(crate) use self::call::{Call, Reply};
-use self::check::{Guarantees, Markers};
+use self::check::Markers;
 use self::error::{CallError, Cause};
 use self::link::Link;
 use self::monitor::Monitor;
@@ -87,7 +87,7 @@ pub(crate) struct Client {
     monitor: Monitor,
     last_writes: LastWrites,
     /// Whether the store reported itself as durable when it connected.
-    is_durable: bool,
+    pub(crate) is_durable: bool,
     has_started: bool,
 }
 
@@ -133,15 +133,12 @@ impl Client {
         }
     }
 
-    /// Connects, and determines the durability guarantees of the servers.
-    pub(crate) async fn connect(
-        config: RedisConfig,
-        health: HealthCell,
-    ) -> Result<(Self, Guarantees), StoreError> {
+    /// Connects, and determines whether the servers are durable.
+    pub(crate) async fn connect(config: RedisConfig, health: HealthCell) -> Result<Self, StoreError> {
         let topology = Topology::discover(&config, &[]).await.map_err(CallError::into_error)?;
         let sentinels = Sentinels::start(&config, &topology);
         let mut client = Self { sentinels, ..Self::new(config, health, topology) };
-        let guarantees = match check::at_start(&client).await {
+        let is_durable = match check::at_start(&client).await {
             Err(denied) if denied.cause == Cause::Denied && client.config.allow_read_only => {
                 (client.read_only_reason, client.links) = (Some(denied.error.to_string()), Mutex::default());
                 check::at_start(&client).await.map_err(|failure| match failure.cause {
@@ -155,9 +152,9 @@ impl Client {
             }
             checked => checked,
         };
-        let guarantees = guarantees.map_err(CallError::into_error)?;
-        (client.has_started, client.is_durable) = (true, guarantees.crash);
-        Ok((client, guarantees))
+        client.is_durable = is_durable.map_err(CallError::into_error)?;
+        client.has_started = true;
+        Ok(client)
     }
 
     const fn is_read_only(&self) -> bool {

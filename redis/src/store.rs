@@ -17,7 +17,6 @@ use redis::cmd;
 
 use crate::batch::{self, Settle, StoreResult};
 use crate::client::Client;
-use crate::client::check::Guarantees;
 use crate::client::error::CallError;
 use crate::client::monitor;
 use crate::config::{Placement, RedisConfig};
@@ -50,7 +49,7 @@ use crate::{expire, list, record};
 /// The store does not count its own keys, so the conformance suites skip their cases for limits, counts and purges.
 ///
 /// # Data loss
-/// `capabilities()` reports `durable` and `durable_in_failover` as they were at startup. After a server restart or
+/// `capabilities()` reports `durable` as it was at startup. After a server restart or
 /// failover, a process rereads the last outcome that it stored, so a process that has stored nothing cannot detect
 /// older data. IDs can run again in the second before a check. If all data is gone, every call fails until the process
 /// restarts. With `continue_after_data_loss(true)`, the store logs an error and continues instead.
@@ -95,7 +94,6 @@ use crate::{expire, list, record};
 #[derive(Clone, Debug)]
 pub struct RedisStore {
     pub(crate) client: Arc<Client>,
-    guarantees: Guarantees,
     local: LocalState,
 }
 
@@ -108,8 +106,8 @@ impl RedisStore {
     /// evicts keys, or has no append-only file while `wait_for_disk` is on.
     pub async fn connect(config: RedisConfig) -> Result<Self, StoreError> {
         let local = LocalState::default();
-        let (client, guarantees) = Box::pin(Client::connect(config, local.health().clone())).await?;
-        Ok(Self { client: Arc::new(client), guarantees, local })
+        let client = Box::pin(Client::connect(config, local.health().clone())).await?;
+        Ok(Self { client: Arc::new(client), local })
     }
 
     /// Returns why the store can't write, if it connected with
@@ -136,7 +134,7 @@ impl DedupStore for RedisStore {
             .shared(true)
             .counts_keys(false)
             .steady_clock(false);
-        capabilities.durable(self.guarantees.crash).durable_in_failover(self.guarantees.failover)
+        capabilities.durable(self.client.is_durable)
     }
 
     fn local_state(&self) -> Option<&LocalState> {

@@ -6,6 +6,7 @@ use einmal::check::{Finding, Severity};
 use einmal::operator::Operator;
 
 const CHECK: &str = "retries";
+const IN_STORE: &str = "by default, the store holds the only copy of a message that waits for a retry";
 const ACCEPT_RISK: &str =
     "to accept that risk, set `durable_retries(DurableRetries::default())` on the consumer";
 
@@ -18,35 +19,28 @@ pub(super) fn check(operator: &Operator) -> Option<Finding> {
         let found = "durable retries are off, because the store has no ordered queue, so a failing message can \
                      delay others, and a long outage can dead-letter good messages";
         Some(Finding::unchecked(CHECK, found, "on a Redis Cluster, use `Placement::OneNode`"))
-    } else if store.durable && store.durable_in_failover {
-        Some(Finding::passed(
-            CHECK,
-            "the store survives a failover, so failing messages wait in it by default",
-        ))
+    } else if store.durable {
+        Some(Finding::passed(CHECK, IN_STORE))
     } else {
-        let unless = if store.transactional { " unless the handler takes a transaction" } else { "" };
-        let found = format!(
-            "durable retries are off by default{unless}, because a failover could lose the only copy of a waiting \
-             message; a failing message can then delay others, and a long outage can dead-letter good messages"
-        );
+        let found = "durable retries are off by default, because a restart could lose the only copy of a waiting \
+                     message; a failing message can then delay others, and a long outage can dead-letter good messages";
         Some(Finding::unchecked(CHECK, found, ACCEPT_RISK))
     }
 }
 
 /// Derives the finding from the other checks. Only an embedded store has a file system.
 pub(super) fn infer(findings: &[Finding]) -> Finding {
-    const ON_DISK: &str = "by default, the store holds the only copy of a message that waits for a retry";
     match findings.iter().find(|finding| finding.check == "file_system") {
-        Some(disk) if disk.severity == Severity::Passed => Finding::passed(CHECK, ON_DISK),
+        Some(disk) if disk.severity == Severity::Passed => Finding::passed(CHECK, IN_STORE),
         Some(_) => Finding::unchecked(
             CHECK,
-            ON_DISK,
+            IN_STORE,
             "put it on a persistent volume, or set `durable_retries(None)`",
         ),
-        None => {
-            let found = "unless the handler takes a transaction, durable retries are off by default if a failover \
-                         could lose waiting messages";
-            Finding::unchecked(CHECK, found, ACCEPT_RISK)
-        }
+        None => Finding::unchecked(
+            CHECK,
+            "durable retries are off by default if the store is not durable",
+            ACCEPT_RISK,
+        ),
     }
 }

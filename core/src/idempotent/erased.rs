@@ -85,7 +85,7 @@ pub(crate) fn checked_flow(
 ) -> Result<Arc<Flow>, InvalidSetting> {
     let chosen_mode = settings.inbox_mode;
     let inbox_mode = chosen_mode.unwrap_or_default();
-    let mut flow = settings.flow(store, handler.uses_transactions())?;
+    let mut flow = settings.flow(store)?;
     handler.check(&flow.policy)?;
     warn_of_unused_batching(&flow, handler);
     flow.tx.single_write = SingleWrite::new(&flow, inbox_mode, handler)?;

@@ -24,8 +24,6 @@ pub struct Capabilities {
     pub transactional: bool,
     /// The maximum size of a stored result, in bytes.
     pub max_value: usize,
-    /// Whether a confirmed write also survives a failover to a replica. `false` if that is unknown.
-    pub durable_in_failover: bool,
     /// Whether the store counts, limits and purges its records itself. If `false`, its server expires records, and
     /// only the server's memory limits their number.
     pub counts_keys: bool,
@@ -44,7 +42,6 @@ impl Capabilities {
             shared: false,
             transactional: false,
             max_value,
-            durable_in_failover: false,
             counts_keys: true,
             steady_clock: true,
         }
@@ -54,13 +51,6 @@ impl Capabilities {
     #[must_use]
     pub const fn durable(mut self, durable: bool) -> Self {
         self.durable = durable;
-        self
-    }
-
-    /// Sets whether confirmed writes survive a failover to a replica.
-    #[must_use]
-    pub const fn durable_in_failover(mut self, durable_in_failover: bool) -> Self {
-        self.durable_in_failover = durable_in_failover;
         self
     }
 

@@ -298,8 +298,8 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Sets the [`DurableRetries`], or turns them off with `None`. A second call must repeat the values of the first.
     ///
-    /// The store holds the only copy of each waiting message. So they are on by default only for jobs, an inbox, an
-    /// embedded store, and a store that loses nothing in a failover. On other stores, this call accepts the risk.
+    /// The store holds the only copy of each waiting message. So they are on by default only for jobs, and on a
+    /// durable store. On other stores, this call accepts the risk.
     ///
     /// With [`strict_partition_order`](Self::strict_partition_order) and on a FIFO queue, a message waits in place.
     pub fn durable_retries(mut self, retries: impl Into<Option<DurableRetries>>) -> Self {

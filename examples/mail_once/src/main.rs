@@ -29,8 +29,8 @@ use std::time::Duration;
 use anyhow::Context;
 use einmal_app::format::{Decoded, Event, Format, Undecoded, async_trait};
 use einmal_app::{
-    CircuitBreaker, Delivery, DurableRetries, Failure, FingerprintPolicy, Json, Kafka, RateLimit, Service,
-    State, Step, Steps, handler, store,
+    CircuitBreaker, Delivery, Failure, FingerprintPolicy, Json, Kafka, RateLimit, Service, State, Step,
+    Steps, handler, store,
 };
 
 /// Skips the other types before they need an ID. With a `Router`, those without a `user_id` would be dead-lettered.
@@ -134,8 +134,6 @@ async fn main() -> anyhow::Result<()> {
         // Both limits apply to each replica. If a rollout's fourth replica causes a 429, that mail is retried.
         .rate_limit(RateLimit::per_second(3))
         .concurrency(2)
-        // Without a transaction, PostgreSQL has durable retries only on request. They turn the default breaker off.
-        .durable_retries(DurableRetries::default())
         .circuit_breaker(breaker);
 
     let store = store::postgres(variable("DATABASE_URL")?).await?;

@@ -24,14 +24,8 @@ use crate::config::Placement;
 use crate::keys::Keys;
 use crate::scripts::MARKER;
 
-/// The kinds of failure that a confirmed write survives.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Guarantees {
-    /// A crash or power loss of the server.
-    pub(crate) crash: bool,
-    /// The promotion of any replica.
-    pub(crate) failover: bool,
-}
+/// Whether a confirmed write survives a crash or power loss of the server.
+pub(super) type IsDurable = bool;
 
 #[derive(Debug, Default)]
 pub(super) struct Markers {
@@ -91,14 +85,14 @@ pub(super) fn version(endpoint: &Endpoint, hello: &Hello) -> Finding {
     }
 }
 
-/// Checks the server of a new connection. Returns its guarantees, how to wait for its writes, and which of its
+/// Checks the server of a new connection. Returns whether it is durable, how to wait for its writes, and which of its
 /// settings can be read.
 pub(super) async fn server(
     client: &Client,
     connection: &Connection,
     hello: &Hello,
     topology: &Topology,
-) -> Result<(Guarantees, DurabilityWait, Readable), CallError> {
+) -> Result<(IsDurable, DurabilityWait, Readable), CallError> {
     let config = &client.config;
     let endpoint = &connection.endpoint;
     require(client, &[version(endpoint, hello)])?;
@@ -106,16 +100,12 @@ pub(super) async fn server(
     if client.is_read_only() {
         // The remaining checks protect writes.
         let wait = DurabilityWait { disk: false, local: false, replicas: 0, timeout: config.timeout };
-        return Ok((
-            Guarantees { crash: false, failover: false },
-            wait,
-            Readable { info: false, config: false },
-        ));
+        return Ok((false, wait, Readable { info: false, config: false }));
     }
 
     let (settings, wait, probes) = Settings::probe(config, connection).await?;
     require(client, &probes)?;
-    let guarantees = settings.evaluate(client, endpoint, wait)?;
+    let is_durable = settings.evaluate(client, endpoint, wait)?;
 
     let seen = lock(&client.markers.seen).clone();
     for (marker, value) in seen.iter().filter(|(marker, _)| is_marker_on(client, marker, endpoint, topology))
@@ -135,7 +125,7 @@ pub(super) async fn server(
     // A durable store could run `INFO` and `CONFIG GET` at startup, so it keeps trying both to notice when they work
     // again.
     let readable = if client.is_durable { Readable { info: true, config: true } } else { settings.readable };
-    Ok((guarantees, wait, readable))
+    Ok((is_durable, wait, readable))
 }
 
 fn is_marker_on(client: &Client, marker: &str, endpoint: &Endpoint, topology: &Topology) -> bool {
@@ -245,8 +235,8 @@ pub(super) async fn read_markers<F: Future<Output = Result<Option<Vec<u8>>, Call
     Ok((finding, values))
 }
 
-/// Reads or creates the markers at startup, and returns the guarantees that all primaries provide.
-pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
+/// Reads or creates the markers at startup, and returns whether all primaries are durable.
+pub(super) async fn at_start(client: &Client) -> Result<IsDurable, CallError> {
     let links = client.links_to_primaries().await?;
     let prefix = &client.config.prefix;
     let markers = client.keys.markers();
@@ -267,8 +257,5 @@ pub(super) async fn at_start(client: &Client) -> Result<Guarantees, CallError> {
     lock(&client.markers.seen)
         .extend(present.into_iter().filter_map(|(marker, value)| Some((marker.clone(), value?))));
     try_join_all(missing.into_iter().map(|(marker, _)| create_marker(client, marker))).await?;
-    Ok(Guarantees {
-        crash: links.iter().all(|link| link.guarantees.crash),
-        failover: links.iter().all(|link| link.guarantees.failover),
-    })
+    Ok(links.iter().all(|link| link.is_durable))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use redis::{Cmd, FromRedisValue, Pipeline};
 use tokio::sync::{mpsc, oneshot};
 
-use super::check::{self, Guarantees};
+use super::check;
 use super::connection::Connection;
 use super::error::{CallError, Cause};
 use super::pipeline::{DurabilityWait, PipelineTask};
@@ -25,7 +25,7 @@ pub(crate) struct Link {
     /// The fast connection, whose calls do not wait for durability, and the durable connection, whose calls do.
     connections: [Connection; 2],
     pipelines: [mpsc::UnboundedSender<PendingCall>; 2],
-    pub(super) guarantees: Guarantees,
+    pub(super) is_durable: bool,
     pub(super) wait: DurabilityWait,
     pub(super) readable: Readable,
     is_closed: AtomicBool,
@@ -39,7 +39,7 @@ impl Link {
     ) -> Result<Self, CallError> {
         let open = || Connection::to_primary(&client.config, endpoint);
         let ((fast, hello), (durable, _)) = tokio::try_join!(open(), open())?;
-        let (guarantees, wait, readable) = check::server(client, &fast, &hello, topology).await?;
+        let (is_durable, wait, readable) = check::server(client, &fast, &hello, topology).await?;
         // If the store waits for nothing, every write is already as durable as it will get.
         let durable_before = Arc::new(AtomicU64::new(if wait.is_none() { u64::MAX } else { 0 }));
         let pipelines = [(&fast, None), (&durable, Some(wait))].map(|(connection, wait)| {
@@ -58,7 +58,7 @@ impl Link {
         let endpoint = endpoint.clone();
         let is_closed = AtomicBool::new(false);
         let link =
-            Self { endpoint, connections: [fast, durable], pipelines, guarantees, wait, readable, is_closed };
+            Self { endpoint, connections: [fast, durable], pipelines, is_durable, wait, readable, is_closed };
         if !client.is_read_only() {
             link.load_scripts().await?;
         }

@@ -10,7 +10,7 @@ use einmal::check::{Finding, Severity};
 use redis::{Cmd, FromRedisValue, cmd};
 
 use super::Client;
-use super::check::{Guarantees, log_warnings, unless_rejected};
+use super::check::{IsDurable, log_warnings, unless_rejected};
 use super::connection::Connection;
 use super::error::{CallError, Cause};
 use super::monitor::Issue;
@@ -150,13 +150,13 @@ impl Settings {
         Some(self.config.as_ref()?.get(name)?.as_str())
     }
 
-    /// Evaluates the settings, reports the result in the store's health, and returns what the server guarantees.
+    /// Evaluates the settings, reports the result in the store's health, and returns whether the server is durable.
     pub(super) fn evaluate(
         &self,
         client: &Client,
         endpoint: &Endpoint,
         wait: DurabilityWait,
-    ) -> Result<Guarantees, CallError> {
+    ) -> Result<IsDurable, CallError> {
         let monitor = &client.monitor;
         let mut findings = self.findings(&client.config, endpoint, wait);
         // An outage is no change of the settings, so it must not be reported as one.
@@ -184,11 +184,11 @@ impl Settings {
             return Err(CallError::misconfigured(Cause::Other, refusal));
         }
 
-        let crash = wait.disk
+        let is_durable = wait.disk
             && wait.local
             && self.config("appendfsync") == Some("always")
             && self.info("maxmemory_policy").is_some();
-        let weaker = (client.is_durable && !crash).then(|| {
+        let weaker = (client.is_durable && !is_durable).then(|| {
             format!(
                 "Redis at {endpoint} was durable when the store connected, and now a power loss can lose outcomes, whose \
                  messages run again: it needs `appendfsync always`, and the commands `INFO`, `CONFIG GET` and `WAITAOF`"
@@ -202,9 +202,7 @@ impl Settings {
             let too_few = self.replication(endpoint, wait).filter(Finding::is_failure);
             monitor.report(Issue::Replicas, endpoint, too_few.map(|finding| finding.to_string()));
         }
-        let failover =
-            self.number("connected_slaves").is_some_and(|all| u64::from(wait.replicas) >= all.max(1));
-        Ok(Guarantees { crash, failover })
+        Ok(is_durable)
     }
 
     /// Returns the findings on eviction and persistence. A failure among them makes the store refuse the server.

@@ -19,7 +19,7 @@ on_redis_and_valkey!(
     failover_with_wait_for_replicas_loses_no_confirmed_outcome,
     primary_that_restarts_empty_empties_its_replica,
     slow_replica_clock_lowers_only_the_fencing_tokens_of_lost_records,
-    durable_in_failover_needs_all_replicas,
+    only_waiting_for_the_disk_makes_the_store_durable,
     aof_on_replicas_confirms_only_what_a_replica_has_synced,
     replica_wait_sends_both_wait_and_waitaof,
 );
@@ -127,23 +127,19 @@ async fn slow_replica_clock_lowers_only_the_fencing_tokens_of_lost_records(progr
     assert!(matches!(store.claim(request("held")).await, Ok(ClaimAnswer::InProgress { .. })));
 }
 
-async fn durable_in_failover_needs_all_replicas(program: &Path) {
+async fn only_waiting_for_the_disk_makes_the_store_durable(program: &Path) {
     let primary = Node::start(program, &[]);
     primary.store().await;
-    let guarantees = async |disk, replicas| {
+    let is_durable = async |disk, replicas| {
         let store = connect(primary.config().wait_for_disk(disk).wait_for_replicas(replicas)).await.unwrap();
-        (store.capabilities().durable, store.capabilities().durable_in_failover)
+        store.capabilities().durable
     };
-    assert_eq!(guarantees(true, 0).await, (true, false));
-    assert_eq!(guarantees(false, 0).await, (false, false));
-    let replicas = [Node::start(program, &[]), Node::start(program, &[])];
-    replicas[0].follow(&primary).await;
-    assert_eq!(guarantees(true, 0).await, (true, false));
-    assert_eq!(guarantees(true, 1).await, (true, true));
-    assert_eq!(guarantees(false, 1).await, (false, true));
-    replicas[1].follow(&primary).await;
-    assert_eq!(guarantees(true, 1).await, (true, false));
-    assert_eq!(guarantees(true, 2).await, (true, true));
+    assert!(is_durable(true, 0).await);
+    assert!(!is_durable(false, 0).await);
+    let replica = Node::start(program, &[]);
+    replica.follow(&primary).await;
+    assert!(is_durable(true, 1).await);
+    assert!(!is_durable(false, 1).await);
 }
 
 /// With only `WAITAOF`, a replica would report its sync a second late.

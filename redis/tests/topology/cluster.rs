@@ -231,7 +231,7 @@ fn primary_crash_during_a_batch_loses_no_confirmed_outcome() {
     on_redis_and_valkey(async |program| {
         let mut cluster = Cluster::start(program, 2, true, &[]).await;
         let store = open(cluster[0].config().wait_for_replicas(1)).await;
-        assert!(store.capabilities().durable_in_failover);
+        assert!(store.capabilities().durable);
         let (dying, living) = (cluster.ids_on(0, "a", 11).await, cluster.ids_on(1, "b", 5).await);
         let all = [&dying[1..], &living[..]].concat();
         let claims = claim(&store, &all).await;

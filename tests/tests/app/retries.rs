@@ -6,6 +6,7 @@ mod deploys;
 mod inbox;
 mod incidents;
 mod key_order;
+mod outage;
 mod priority;
 mod shared_row;
 

@@ -87,12 +87,12 @@ impl WorkerReport {
                     "durable retries are off, because the store has no ordered queue"
                 );
             }
-            Some(Obstacle::UnsafeStore) => tracing::warn!(
+            Some(Obstacle::VolatileStore) => tracing::warn!(
                 scope,
                 store = name,
                 "durable retries are off, so a failing message can delay others, and with the default settings an \
                  outage of more than about five minutes dead-letters good messages. They are off because the store \
-                 would hold the only copy of a waiting message, and may lose it in a restart or a failover; set \
+                 would hold the only copy of a waiting message, and may lose it in a restart; set \
                  `durable_retries(DurableRetries::default())` to accept that risk, or `durable_retries(None)` to \
                  silence this warning"
             ),

@@ -51,8 +51,7 @@ pub(crate) enum Runner {
 pub(crate) struct StoreSupport {
     pub(crate) name: &'static str,
     pub(crate) has_ordered_queue: bool,
-    /// Whether the store may hold the only copy of a message, without the user accepting that risk.
-    pub(crate) is_safe: bool,
+    pub(crate) is_durable: bool,
     /// Whether it is durable and serves one process.
     pub(crate) is_local: bool,
     /// Whether it is sled or fjall, which may be on a device where nobody can redrive a dead letter.
@@ -60,14 +59,12 @@ pub(crate) struct StoreSupport {
 }
 
 impl StoreSupport {
-    /// `is_inbox` says whether the handler writes in the store's transactions.
-    pub(crate) fn new(store: &dyn DedupStore, is_inbox: bool) -> Self {
+    pub(crate) fn new(store: &dyn DedupStore) -> Self {
         let capabilities = store.capabilities();
         Self {
             name: capabilities.name,
             has_ordered_queue: store.queue().is_some_and(|queue| queue.in_order().is_some()),
-            is_safe: capabilities.durable
-                && (is_inbox || !capabilities.shared || capabilities.durable_in_failover),
+            is_durable: capabilities.durable,
             is_local: capabilities.durable && !capabilities.shared,
             is_embedded: store.local_state().is_some_and(|local| local.timeline().is_some()),
         }
@@ -108,7 +105,7 @@ pub(crate) struct Durable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     NoOrderedQueue,
-    UnsafeStore,
+    VolatileStore,
 }
 
 /// When a failing message is dead-lettered.
@@ -188,7 +185,7 @@ fn default_retries(runner: Runner, store: &StoreSupport) -> (Option<DurableRetri
         Runner::Harness => (Some(DurableRetries::default()), None),
         _ if !store.has_ordered_queue => (None, Some(Obstacle::NoOrderedQueue)),
         // Jobs are in the store anyway, and the messages of a FIFO queue stay at their broker.
-        Runner::Consumer if !store.is_safe => (None, Some(Obstacle::UnsafeStore)),
+        Runner::Consumer if !store.is_durable => (None, Some(Obstacle::VolatileStore)),
         Runner::Consumer | Runner::FifoConsumer | Runner::Jobs => (Some(DurableRetries::default()), None),
     }
 }

@@ -6,16 +6,16 @@ use crate::policy::{Backoff, PolicyBuilder};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-const INBOX: StoreSupport = StoreSupport {
+const SHARED: StoreSupport = StoreSupport {
     name: "test",
     has_ordered_queue: true,
-    is_safe: true,
+    is_durable: true,
     is_local: false,
     is_embedded: false,
 };
-const EMBEDDED: StoreSupport = StoreSupport { is_local: true, is_embedded: true, ..INBOX };
-const UNSAFE: StoreSupport = StoreSupport { is_safe: false, ..INBOX };
-const NO_QUEUE: StoreSupport = StoreSupport { has_ordered_queue: false, ..INBOX };
+const EMBEDDED: StoreSupport = StoreSupport { is_local: true, is_embedded: true, ..SHARED };
+const VOLATILE: StoreSupport = StoreSupport { is_durable: false, ..SHARED };
+const NO_QUEUE: StoreSupport = StoreSupport { has_ordered_queue: false, ..SHARED };
 
 /// Describes where a failed message waits, and what ends its retries.
 fn describe(policy: PolicyBuilder, choices: RetryChoices, runner: Runner, store: StoreSupport) -> String {
@@ -58,47 +58,47 @@ fn settings_resolve_as_the_table_says() {
     #[rustfmt::skip]
     let table = [
         // The defaults.
-        (policy, unset, Consumer, INBOX, "stored, 18 h, since stored"),
+        (policy, unset, Consumer, SHARED, "stored, 18 h, since stored"),
         (policy, unset, Consumer, EMBEDDED, "stored, 18 h, since stored, outlasts outages"),
-        (policy, unset, Consumer, UNSAFE, "off, 5 attempts, breaker"),
+        (policy, unset, Consumer, VOLATILE, "off, 5 attempts, breaker"),
         (policy, unset, Consumer, NO_QUEUE, "off, 5 attempts, breaker"),
-        (policy, unset, Jobs, UNSAFE, "stored, 18 h, since stored"),
+        (policy, unset, Jobs, VOLATILE, "stored, 18 h, since stored"),
         (policy, unset, Jobs, NO_QUEUE, "off, 5 attempts, breaker"),
-        (policy, unset, FifoConsumer, UNSAFE, "in place, 18 h, since stored"),
+        (policy, unset, FifoConsumer, VOLATILE, "in place, 18 h, since stored"),
         (policy, unset, FifoConsumer, EMBEDDED, "stored, 18 h, since stored, outlasts outages"),
-        (policy, unset, ReplyingConsumer, INBOX, "off, 5 attempts, breaker"),
-        (policy, unset, OwnLoop, INBOX, "off, 5 attempts, breaker"),
+        (policy, unset, ReplyingConsumer, SHARED, "off, 5 attempts, breaker"),
+        (policy, unset, OwnLoop, SHARED, "off, 5 attempts, breaker"),
         (policy, unset, Caller, EMBEDDED, "off, 5 attempts"),
-        (policy, unset, Harness, UNSAFE, "stored, 18 h, since stored"),
+        (policy, unset, Harness, VOLATILE, "stored, 18 h, since stored"),
         // The deadline. A value that equals the default counts as set.
         (policy.max_age(18 * HOUR), unset, Consumer, EMBEDDED, "stored, 18 h"),
-        (policy.max_age(24 * HOUR), unset, Consumer, INBOX, "stored, 24 h"),
-        (policy.max_age(720 * HOUR), unset, Jobs, INBOX, "stored, 720 h"),
-        (policy.max_age(HOUR).max_attempts(100), off, Consumer, INBOX, "off, 100 attempts, 1 h, breaker"),
-        (policy.max_attempts(100), off, Consumer, INBOX, "off, 100 attempts, breaker"),
+        (policy.max_age(24 * HOUR), unset, Consumer, SHARED, "stored, 24 h"),
+        (policy.max_age(720 * HOUR), unset, Jobs, SHARED, "stored, 720 h"),
+        (policy.max_age(HOUR).max_attempts(100), off, Consumer, SHARED, "off, 100 attempts, 1 h, breaker"),
+        (policy.max_attempts(100), off, Consumer, SHARED, "off, 100 attempts, breaker"),
         // Attempts and backoff don't lift the deadline, and turn early retries off.
-        (policy.max_attempts(100), unset, Consumer, INBOX, "stored, 100 attempts, 18 h, since stored, no early retries"),
-        (policy.max_attempts(10).max_age(HOUR), unset, Consumer, INBOX, "stored, 10 attempts, 1 h, no early retries"),
-        (policy.max_attempts(5).max_age(HOUR), unset, Jobs, INBOX, "stored, 5 attempts, 1 h, no early retries, none at a start"),
-        (policy.backoff(Backoff::default()), unset, Jobs, INBOX, "stored, 18 h, since stored, own backoff, no early retries"),
+        (policy.max_attempts(100), unset, Consumer, SHARED, "stored, 100 attempts, 18 h, since stored, no early retries"),
+        (policy.max_attempts(10).max_age(HOUR), unset, Consumer, SHARED, "stored, 10 attempts, 1 h, no early retries"),
+        (policy.max_attempts(5).max_age(HOUR), unset, Jobs, SHARED, "stored, 5 attempts, 1 h, no early retries, none at a start"),
+        (policy.backoff(Backoff::default()), unset, Jobs, SHARED, "stored, 18 h, since stored, own backoff, no early retries"),
         // Durable retries, the order and the breaker.
-        (policy, with(retries), Consumer, UNSAFE, "stored, 18 h, since stored"),
-        (policy, with(retries), OwnLoop, INBOX, "stored, 18 h, since stored"),
-        (policy, with(retries.overtake(true)), FifoConsumer, INBOX, "stored, 18 h, since stored"),
-        (policy, off, Consumer, INBOX, "off, 5 attempts, breaker"),
-        (policy, off, Harness, INBOX, "off, 5 attempts"),
-        (policy, strict(unset), Consumer, INBOX, "off, 5 attempts, breaker"),
-        (policy, strict(with(retries)), Consumer, INBOX, "in place, 18 h, since stored"),
-        (policy, strict(with(retries)), OwnLoop, INBOX, "in place, 18 h, since stored, breaker"),
-        (policy, breaker(None), Consumer, UNSAFE, "off, 5 attempts"),
-        (policy, breaker(Some(CircuitBreaker::default())), Consumer, INBOX, "stored, 18 h, since stored, breaker"),
+        (policy, with(retries), Consumer, VOLATILE, "stored, 18 h, since stored"),
+        (policy, with(retries), OwnLoop, SHARED, "stored, 18 h, since stored"),
+        (policy, with(retries.overtake(true)), FifoConsumer, SHARED, "stored, 18 h, since stored"),
+        (policy, off, Consumer, SHARED, "off, 5 attempts, breaker"),
+        (policy, off, Harness, SHARED, "off, 5 attempts"),
+        (policy, strict(unset), Consumer, SHARED, "off, 5 attempts, breaker"),
+        (policy, strict(with(retries)), Consumer, SHARED, "in place, 18 h, since stored"),
+        (policy, strict(with(retries)), OwnLoop, SHARED, "in place, 18 h, since stored, breaker"),
+        (policy, breaker(None), Consumer, VOLATILE, "off, 5 attempts"),
+        (policy, breaker(Some(CircuitBreaker::default())), Consumer, SHARED, "stored, 18 h, since stored, breaker"),
         // Contradictions.
         (policy, with(retries), Consumer, NO_QUEUE, "refuses durable_retries"),
-        (policy, with(retries.limit(no_capacity)), Consumer, INBOX, "refuses durable_retries.limit.messages"),
-        (policy, strict(with(retries.overtake(true))), Consumer, INBOX, "refuses overtake"),
-        (policy, strict(with(retries.dead_letter_holds_key(true))), Consumer, INBOX, "refuses dead_letter_holds_key"),
-        (policy, with(retries.dead_letter_holds_key(true)), FifoConsumer, INBOX, "refuses dead_letter_holds_key"),
-        (policy, with(retries.dead_letter_holds_key(true).overtake(true)), Consumer, INBOX, "refuses dead_letter_holds_key"),
+        (policy, with(retries.limit(no_capacity)), Consumer, SHARED, "refuses durable_retries.limit.messages"),
+        (policy, strict(with(retries.overtake(true))), Consumer, SHARED, "refuses overtake"),
+        (policy, strict(with(retries.dead_letter_holds_key(true))), Consumer, SHARED, "refuses dead_letter_holds_key"),
+        (policy, with(retries.dead_letter_holds_key(true)), FifoConsumer, SHARED, "refuses dead_letter_holds_key"),
+        (policy, with(retries.dead_letter_holds_key(true).overtake(true)), Consumer, SHARED, "refuses dead_letter_holds_key"),
     ];
     for (row, (policy, choices, runner, store, expected)) in table.into_iter().enumerate() {
         assert_eq!(describe(policy, choices, runner, store), expected, "row {row}");
