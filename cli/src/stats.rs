@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use console::{Term, truncate_str};
-use einmal::__private::{EndpointReport, endpoints_of, ignoring_pause, stops_nothing};
+use einmal::__private::{EndpointReport, endpoints_of, ignoring_pause, sample_holders, stops_nothing};
 use einmal::Timestamp;
 use einmal::operator::{Overview, Pause, Projection, Queue, Redrive, Report, WorkerStatus};
 use serde::Serialize;
@@ -33,6 +33,9 @@ struct Stats {
     destination_outages: BTreeMap<String, String>,
     /// The redrives that have not ended.
     redrives: Vec<Redrive>,
+    /// Describes the dead letters that hold their keys.
+    #[serde(skip)]
+    holders: Vec<String>,
 }
 
 #[derive(Default, Serialize)]
@@ -90,7 +93,28 @@ impl Stats {
         let pauses = store.operator.pauses().await?;
         let projection = store.operator.projection().await?;
         let destination_outages = store.operator.destination_outages().await?;
-        Ok(Self { address, at, overview, workers, projection, pauses, destination_outages, redrives })
+        let mut holders = Vec::new();
+        for queue in
+            overview.queues.iter().filter(|queue| queue.waiting > 0 && !queue.dead_letters.is_empty())
+        {
+            match sample_holders(&store.operator, &queue.name).await {
+                Ok(found) => holders.extend(found),
+                Err(error) => {
+                    holders.push(format!("The held keys of {:?} can't be read: {error}.", queue.name))
+                }
+            }
+        }
+        Ok(Self {
+            address,
+            at,
+            overview,
+            workers,
+            projection,
+            pauses,
+            destination_outages,
+            redrives,
+            holders,
+        })
     }
 
     fn lines(&self) -> Vec<String> {
@@ -126,6 +150,10 @@ impl Stats {
             warning,
             pauses,
             queue_table(queues).lines(),
+            self.holders
+                .iter()
+                .map(|holder| text::sanitize_with_limit(holder.as_bytes(), usize::MAX))
+                .collect(),
             self.destination_outages.iter().map(|(name, error)| describe_outage(name, error)).collect(),
             workers,
             self.workers

@@ -12,6 +12,9 @@ use crate::error::MAX_REASON_LEN;
 /// [`FailReason`] variants. The texts are part of the stored format.
 pub(crate) const CANCELLED: &str = "cancelled on request";
 const INTERRUPTED: &str = "interrupted: outcome unknown";
+/// This is a stored format.
+pub(crate) const EXPIRED: &str = "expired: its time to live has ended";
+const BY_OPERATOR: &str = "by ";
 const LATE: &str = "late: older than the retention";
 
 /// The outcome of an operation whose handler completed successfully.
@@ -131,12 +134,23 @@ impl FailReason {
     }
 
     pub(crate) fn by_operator(who: &str, why: &str) -> Self {
-        Self::Parked(format!("by {who}: {why}").trim_end_matches([':', ' ']).replace('\0', " "))
+        Self::Parked(format!("{BY_OPERATOR}{who}: {why}").trim_end_matches([':', ' ']).replace('\0', " "))
     }
 
-    /// Recognizes the text of [`by_operator`](Self::by_operator). A handler could write the same, so use this only in reports.
+    /// Capitalizes a `reason` that would otherwise pass for an operator's.
+    pub(crate) fn by_handler(reason: String) -> Self {
+        Self::Parked(reason.strip_prefix(BY_OPERATOR).map(|rest| format!("By {rest}")).unwrap_or(reason))
+    }
+
+    /// Recognizes the text of [`by_operator`](Self::by_operator).
     pub(crate) fn is_by_operator(&self) -> bool {
-        matches!(self, Self::Parked(text) if text.starts_with("by "))
+        matches!(self, Self::Parked(text) if text.starts_with(BY_OPERATOR))
+    }
+
+    /// Returns whether the message is still meant to run, as opposed to being cancelled, expired or skipped.
+    pub(crate) fn may_hold_key(&self) -> bool {
+        let is_expired = matches!(self, Self::Parked(text) if text == EXPIRED);
+        !is_expired && !self.is_by_operator() && *self != Self::cancelled()
     }
 
     pub(crate) fn late() -> Self {

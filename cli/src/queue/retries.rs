@@ -1,7 +1,7 @@
 //! `einmal queue retries`, and the actions on a whole group of retrying messages.
 
 use anyhow::{Result, bail};
-use einmal::__private::{dead_letter_stranded, is_destination, stranded_remedy};
+use einmal::__private::{dead_letter_stranded, describe_holders, is_destination, stranded_remedy};
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryAction, RetryGroup};
 use serde_json::json;
@@ -39,10 +39,13 @@ pub(super) async fn list(global: &GlobalArgs, store: &Store, queue: Option<&str>
         json(&all)?;
         return Ok(Exit::Success);
     }
-    for Retries { counts, groups, .. } in &all {
+    for retries @ Retries { counts, groups, .. } in &all {
         outln!("{}: {counts}", sanitize(&counts.queue));
         if let Some(remedy) = stranded_remedy(counts) {
             outln!("What to do: {remedy}.");
+        }
+        for holder in describe_holders(retries) {
+            outln!("{}", text::sanitize_with_limit(holder.as_bytes(), usize::MAX));
         }
         if !groups.is_empty() {
             outln!("{}\n", table(groups, store.operator.now()));

@@ -1,6 +1,6 @@
 //! The retrying messages of a queue, grouped by error.
 
-use einmal::__private::stranded_remedy;
+use einmal::__private::{describe_holders, stranded_remedy};
 use einmal::operator::{Retries, RetryGroup};
 use maud::{Markup, html};
 
@@ -11,11 +11,8 @@ use crate::text::{format_duration, number, relative_time, short_text};
 
 const MAX_GROUPS: usize = 20;
 
-pub(super) fn card(
-    context: &RequestContext,
-    Retries { counts, groups, .. }: &Retries,
-    is_destination: bool,
-) -> Markup {
+pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: bool) -> Markup {
+    let Retries { counts, groups, .. } = retries;
     let now = context.operator().now();
     let row = |group: &RetryGroup| {
         let params = Params::new("queue", &counts.queue).with("group", &group.id);
@@ -39,6 +36,7 @@ pub(super) fn card(
             section.card #retries {
                 .heading { h2 { "Retries by error" } span.quiet { (counts.to_string()) } }
                 @if let Some(remedy) = stranded_remedy(counts) { p { "What to do: " (remedy) "." } }
+                @for holder in describe_holders(retries) { p { (holder) } }
                 (table(headings, groups.iter().take(MAX_GROUPS).map(row), "None of these messages has failed."))
                 @if groups.len() > MAX_GROUPS { p.quiet { "These are the largest of " (number(groups.len() as u64)) " groups." } }
                 @if counts.is_estimate { p.quiet { "The numbers come from a sample, which can miss a rare error." } }

@@ -58,6 +58,9 @@ fn deploy(test: &mut TestWorker, deployment: &Deployment, retries: DurableRetrie
     let effects = Arc::clone(&test.effects);
     let handler = move |context: Context| {
         let id = context.key().id().as_str();
+        if id.starts_with("invalid") && !is_fixed.load(Ordering::SeqCst) {
+            return std::future::ready(Err(Failure::reject("no such account")));
+        }
         let error = if id.starts_with("tax") { format!("no rate for {id}") } else { "<b>refused".to_owned() };
         std::future::ready(if id.starts_with("good") || is_fixed.load(Ordering::SeqCst) {
             effects.lock().unwrap().push(id.to_owned());
@@ -182,6 +185,50 @@ fn follow_overtake_advice(deployment: &Deployment) {
     test.expect_exit(0, "queue retry-now orders --all --yes");
     until("the queue to drain", || test.json(0, "queue") == json!([]));
     assert_eq!(test.effects().len(), 11);
+}
+
+#[test]
+fn both_commands_that_stats_prints_for_a_held_key_release_it() {
+    for kind in [StoreKind::Sled, StoreKind::Postgres, StoreKind::Redis] {
+        let Some(deployment) = Deployment::new(kind) else { continue };
+        let mut test = TestWorker::empty();
+        deploy(&mut test, &deployment, DurableRetries::default().dead_letter_holds_key(true));
+        for (id, key) in [("invalid-a", "a"), ("good-a", "a"), ("invalid-b", "b"), ("good-b", "b")] {
+            test.deliver_record(id, key, "{}");
+        }
+        let redrive = "redrive --scope orders --id invalid-a";
+        let archive = "archive --scope orders --id invalid-b";
+        for command in ["stats", "queue retries"] {
+            let parts = ["\"invalid-a\" holds its key, and 1 message waits", redrive, archive];
+            assert_contains(&test.expect_exit(0, command), &parts);
+        }
+        test.fix();
+        test.expect_exit(0, &format!("{redrive} --yes"));
+        test.expect_exit(0, &format!("{archive} --yes"));
+        until("the held messages", || test.effects() == ["good-a", "good-b", "invalid-a"]);
+    }
+}
+
+#[test]
+fn held_key_is_named_in_the_browser() {
+    let deployment = Deployment::new(StoreKind::Sled).unwrap();
+    let mut test = TestWorker::empty();
+    deploy(&mut test, &deployment, DurableRetries::default().dead_letter_holds_key(true));
+    test.deliver_record("invalid-<b>", "a", "{}");
+    test.deliver_record("good-a", "a", "{}");
+    test.runtime.block_on(async {
+        let Some(browser) = Browser::start("terminal::held_key").await else { return };
+        let server = Server::start(&deployment, &[], Some(TOKEN));
+        browser.log_in(&server.url, TOKEN).await;
+        browser.click("[data-alert=retrying] a").await;
+        let filter = "--scope orders --id 'invalid-<b>'";
+        let expected = format!(
+            "The dead letter \"invalid-<b>\" holds its key, and 1 message waits behind it. Fix the cause and run \
+             `einmal redrive {filter}`, or skip it with `einmal archive {filter}`."
+        );
+        browser.wait_for_text("#retries > p", &expected).await;
+        browser.check_layout("held-key").await;
+    });
 }
 
 #[test]

@@ -359,7 +359,7 @@ pub(in crate::flow) fn classify_failure(flow: &Flow, lease: &Lease, mut failure:
         }
         FailureKind::Park(reason) => {
             tracing::warn!(key, cause, reason = ?reason, "the handler parked the message");
-            FailReason::Parked(reason)
+            FailReason::by_handler(reason)
         }
     };
     match flow.retry_rejected {

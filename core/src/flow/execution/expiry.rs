@@ -19,12 +19,10 @@ use crate::handler::{Context, HeldClaim, Hold};
 use crate::health::{HealthCell, IssueKind};
 use crate::message::delivery::Delivery;
 use crate::names;
-use crate::outcome::FailReason;
+use crate::outcome::{EXPIRED, FailReason};
 use crate::policy::OnExpired;
 use crate::store::queued_entry::EntryKind;
 
-/// The detail of the dead letter. This is a stored format.
-const EXPIRED: &str = "expired: its time to live has ended";
 const ADVICE: &str = "set the policy's `on_expired` to dead-letter such messages in `Enforce` mode";
 /// How long the last run stays in the worker's health.
 const NOTICE_PERIOD: Duration = Duration::from_secs(900);

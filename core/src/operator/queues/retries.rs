@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::blocked::BlockedScan;
+use super::holders::Holder;
 use super::subscriptions::{StoredSource, mark};
 use super::waits::{Head, Reason, Sample};
 use super::{EntryPage, StoredEntry, invalid_cursor, is_job_queue, user_queue};
@@ -53,6 +54,9 @@ pub struct RetryCounts {
     /// only while their queue has no worker, and then even if they are scheduled for later.
     #[serde(default)]
     pub ready: u64,
+    /// How many of the retrying messages are dead letters that hold their keys.
+    #[serde(default)]
+    pub(crate) dead_letters: u64,
     pub(crate) ready_oldest_seconds: Option<f64>,
     pub(crate) postponed_oldest_seconds: Option<f64>,
     /// How many of the retrying and postponed messages have reached the end of their delay.
@@ -93,6 +97,11 @@ impl fmt::Display for RetryCounts {
         write!(f, ", {} held", self.held)?;
         if self.ready > 0 {
             write!(f, ", {} ready{}", self.ready, oldest(self.ready_oldest_seconds))?;
+        }
+        match self.dead_letters {
+            0 => {}
+            1 => f.write_str("; 1 dead letter holds its key")?,
+            count => write!(f, "; {count} dead letters hold their keys")?,
         }
         if self.unsubscribed > 0 {
             write!(f, "; {} wait for a subscription", self.unsubscribed)?;
@@ -153,6 +162,9 @@ pub struct Retries {
     pub(crate) oldest_blocked: Duration,
     #[serde(skip)]
     pub(crate) sources: BTreeMap<Arc<str>, StoredSource>,
+    /// The dead letters that hold the most messages.
+    #[serde(skip)]
+    pub(crate) holders: Vec<Holder>,
     /// A topic whose empty key holds messages.
     #[serde(skip)]
     pub(crate) empty_key_source: Option<Arc<str>>,
@@ -195,6 +207,9 @@ impl Retries {
         let Some(block) = entry.block else { return };
         let was_tried = error.is_some();
         let followers = block.followers;
+        if let Some(key) = entry.claimed_key.as_ref().filter(|_| entry.is_placeholder()) {
+            self.add_holder(Holder { key: key.clone(), followers });
+        }
         let mut is_unsubscribed = false;
         if let Some(name) = &entry.source {
             let new = || StoredSource::new(name, &entry.listed, block.delay.is_zero(), unsubscribed);
@@ -226,6 +241,7 @@ impl Retries {
         };
         (counts.retrying, counts.oldest_seconds) = total(true);
         (counts.postponed, counts.postponed_oldest_seconds) = total(false);
+        counts.dead_letters = sample.scale(counts.dead_letters);
         counts.held = sample.followers(&|head| head.was_tried);
         counts.due = sample.keys(&|head| head.was_tried && head.reason == Reason::Handler);
         *oldest_blocked = sample.oldest(&|head| head.was_tried).unwrap_or_default();
@@ -246,6 +262,9 @@ impl Retries {
         }
         if let [only] = &mut groups[..] {
             only.held = counts.held;
+        }
+        if let ([only], 1) = (&mut self.holders[..], counts.retrying + counts.postponed) {
+            only.followers = counts.held;
         }
     }
 }

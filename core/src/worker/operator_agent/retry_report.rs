@@ -8,7 +8,9 @@ use std::time::Duration;
 use super::OperatorAgent;
 use super::stored_gauges::StoredGauges;
 use super::unattended::{SubscriptionWatch, UnattendedQueues};
+use crate::flow::outcome::retries::placeholder;
 use crate::health::IssueKind;
+use crate::message::id::DedupKey;
 use crate::operator::queues::release::HeldKeySearch;
 use crate::operator::queues::shell_word;
 use crate::operator::queues::stranded::stranded_remedy;
@@ -23,6 +25,10 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const REPORT_AFTER_SECONDS: f64 = 20.0;
 /// The number of messages from which the held share of the traffic is judged.
 const MIN_TRAFFIC: u64 = 20;
+const HOLDER_ADVICE: &str =
+    "a key continues when its dead letter is redriven or archived, and `einmal stats` names that dead letter";
+/// How often the log repeats that a dead letter holds its key.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Tracks whether most recent messages were held.
 #[derive(Default)]
@@ -56,6 +62,23 @@ impl DueSince {
     }
 }
 
+/// When the log last named each dead letter that holds its key.
+#[derive(Default)]
+struct HolderLog(HashMap<DedupKey, Duration>);
+
+impl HolderLog {
+    fn update(&mut self, retries: &Retries, now: Duration) {
+        self.0.retain(|_, logged_at| now < *logged_at + REMINDER_INTERVAL);
+        // A duplicate of an archived dead letter holds its key for a moment too.
+        for holder in retries.holders.iter().filter(|_| is_old(retries.counts.oldest_seconds)) {
+            self.0.entry(holder.key.clone()).or_insert_with(|| {
+                tracing::warn!(queue = retries.counts.queue, "{holder}");
+                now
+            });
+        }
+    }
+}
+
 fn is_old(seconds: Option<f64>) -> bool {
     seconds.is_some_and(|seconds| seconds >= REPORT_AFTER_SECONDS)
 }
@@ -70,6 +93,7 @@ impl OperatorAgent<'_> {
         let mut subscriptions = SubscriptionWatch::default();
         let mut search = HeldKeySearch::default();
         let mut due_since = DueSince::default();
+        let mut holder_log = HolderLog::default();
         let _first_poll = self.counts.subscribe().changed().await;
         loop {
             let all = Arc::clone(&self.counts.borrow());
@@ -77,6 +101,7 @@ impl OperatorAgent<'_> {
                 let retries = self.read_retries(&all).await?;
                 share.update(retries.counts.held, self.shared.counters.summary(Default::default()));
                 gauges.export(&retries);
+                holder_log.update(&retries, self.shared.flow.clock.monotonic());
                 let advice = self.overtake_advice(&mut search, &retries, share.is_majority).await;
                 let overdue = due_since.update(&retries.due_postponed, self.shared.flow.clock.monotonic());
                 self.publish_retries(&retries, overdue, advice);
@@ -102,6 +127,7 @@ impl OperatorAgent<'_> {
     fn publish_retries(&self, retries: &Retries, overdue: usize, overtake_advice: Option<String>) {
         let counts = &retries.counts;
         let advice = [
+            (counts.dead_letters > 0 && is_old(counts.oldest_seconds)).then(|| HOLDER_ADVICE.to_owned()),
             stranded_remedy(counts),
             self.capacity_advice(retries, overdue),
             empty_key_advice(retries),
@@ -145,7 +171,8 @@ impl OperatorAgent<'_> {
 /// Names the most common error, unless no message can be tried, so that the error may be long gone.
 fn common_error(Retries { counts, groups, .. }: &Retries) -> Option<String> {
     let is_current = counts.waits_for == Reason::Handler && counts.unsubscribed < counts.total();
-    let error = groups.iter().find_map(|group| group.error.as_ref()).filter(|_| is_current)?;
+    let mut errors = groups.iter().filter_map(|group| group.error.as_deref());
+    let error = errors.find(|error| *error != placeholder::MARK).filter(|_| is_current)?;
     Some(format!("the most common error is: {error}"))
 }
 

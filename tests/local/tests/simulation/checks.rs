@@ -211,6 +211,9 @@ pub(crate) fn on_skip(world: &World, id: usize) {
 }
 
 pub(crate) fn check_outcome_order(world: &World, id: usize) {
+    if outcome(world, id).is_some() {
+        retries::check_held_key(world, id);
+    }
     if outcome(world, id).is_some()
         && let Some(previous) = predecessors(world, id).first().filter(|id| outcome(world, **id).is_none())
     {

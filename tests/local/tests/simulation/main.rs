@@ -115,6 +115,7 @@ fn simulate_with(seed: u64, inbox: Option<Inbox>, retries: Option<Ending>) -> Re
             biased;
             () = run => {}
             () = checks::monitor(&world) => {}
+            () = retries::attend_to_dead_letters(&world) => {}
         }
         let report = world.report();
         world.release();

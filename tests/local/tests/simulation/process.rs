@@ -267,12 +267,13 @@ impl App {
             None => policy.max_attempts(3).backoff(Backoff { max: 4 * SECOND, ..Backoff::default() }),
         };
         let lanes = if scenario.orders_by_key { einmal::worker::Lanes::Partition } else { scenario.lanes };
+        let retries = einmal::worker::DurableRetries::default().dead_letter_holds_key(scenario.holds_keys());
         let config = WorkerConfig { lanes, limits: scenario.limits, ..WorkerConfig::default() };
         let mut builder = scenario
             .controls
             .apply(WorkerBuilder::new(self.clone(), config))
             .policy(policy.build().unwrap())
-            .durable_retries(scenario.retries.map(|_| einmal::worker::DurableRetries::default()))
+            .durable_retries(scenario.retries.map(|_| retries))
             .pause_switch(self.process.pause.clone());
         if scenario.has_outbox {
             builder = builder.outbox(Outbox::new(["out"]));

@@ -42,6 +42,9 @@ impl World {
         if self.has_entry(entry.id) {
             return HandoverResponse::Known;
         }
+        if handover.kind == HandoverKind::Placeholder {
+            return now_or_panic(self.in_order().hand_over(vec![handover.clone()])).unwrap()[0];
+        }
         let blocked = now_or_panic(self.in_order().blocked_keys(&entry.queue, None, 1000)).unwrap();
         if handover.kind == HandoverKind::Follower && !blocked.orders.contains(&entry.order) {
             return HandoverResponse::NotBlocked;

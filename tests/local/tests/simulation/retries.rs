@@ -3,12 +3,15 @@
 //! - A delivery without an outcome is settled only once its message is in the store's queue.
 //! - A message is dead-lettered only if it is rejected, or has reached its deadline and then snoozes or has had five tries.
 //! - While a bug lasts, all messages complete that are not behind it, and new messages of other keys are not delayed.
-//! - Once the bug is fixed, the rest completes without an operator.
+//! - Once the bug is fixed, the rest completes without a redrive.
+//! - With `dead_letter_holds_key`, no message gets its outcome before an operator has archived the dead letters ahead of it,
+//!   unless they have expired.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use einmal::claim::Fence;
+use einmal::claim::{Fence, Phase};
+use einmal::operator::{Actor, Filter, Operator};
 use einmal::store::queue::EntryId;
 use tokio::time::sleep;
 
@@ -50,6 +53,40 @@ pub(crate) fn check_dead_letter(world: &World, id: usize, runs: usize, has_snooz
     if !is_rejected && world.scenario.retries.is_some_and(|ending| ending != Ending::Expiry || has_tries_left)
     {
         world.violation(format!("m{id} is dead-lettered too early, after {runs} runs"));
+    }
+}
+
+/// Checks that the outcome of `id` has not passed a dead letter that holds its key.
+pub(crate) fn check_held_key(world: &World, id: usize) {
+    if !world.scenario.holds_keys() {
+        return;
+    }
+    let is_holding = |earlier: &usize| {
+        let Some(Phase::Failed(failed)) = checks::outcome(world, *earlier) else { return false };
+        let has_expired = failed.reason.detail().is_some_and(|detail| detail.starts_with("expired"));
+        !has_expired && !world.archived.lock().unwrap().contains(earlier)
+    };
+    if let Some(dead) = checks::predecessors(world, id).into_iter().find(is_holding) {
+        world.violation(format!("m{id} has passed the dead letter of m{dead}"));
+    }
+}
+
+/// Archives all dead letters from time to time, if they hold their keys. It never returns.
+pub(crate) async fn attend_to_dead_letters(world: &World) {
+    if !world.scenario.holds_keys() {
+        return std::future::pending().await;
+    }
+    let operator = Operator::new(world.store.clone()).with_clock(world.process_clock());
+    loop {
+        sleep(5 * SECOND).await;
+        let listed = operator.dead_letters(&Filter::default(), usize::MAX).await.unwrap();
+        for dead_letter in listed {
+            let id = checks::id_of(dead_letter.key.as_ref().unwrap());
+            world.log(format_args!("the dead letter of m{id} is archived"));
+            world.archived.lock().unwrap().insert(id);
+            let selection = operator.select_ids(&Filter::default(), &[dead_letter.id]).await.unwrap();
+            operator.archive(&selection, &Actor::new("operator", "")).await.unwrap();
+        }
     }
 }
 

@@ -58,6 +58,10 @@ impl Scenario {
         }
     }
 
+    pub(crate) const fn holds_keys(&self) -> bool {
+        self.orders_by_key && self.retries.is_some()
+    }
+
     /// Returns whether the handler of `id` sends a message. In an inbox most don't, so that they can be deferred.
     pub(crate) const fn sends(&self, id: usize) -> bool {
         self.has_outbox && (self.inbox.is_none() || id.is_multiple_of(4))
@@ -88,6 +92,8 @@ pub(crate) struct World {
     outages: Mutex<Outages>,
     pub(crate) broker: Mutex<Broker>,
     pub(crate) history: Mutex<History>,
+    /// The messages whose dead letters an operator has archived.
+    pub(crate) archived: Mutex<BTreeSet<usize>>,
     /// The live process in each slot. A restarted process takes the slot of its predecessor.
     processes: Mutex<BTreeMap<usize, Arc<Process>>>,
     clock: Arc<SimClock>,
@@ -145,6 +151,7 @@ impl World {
                 ..Broker::default()
             }),
             history: Mutex::default(),
+            archived: Mutex::default(),
             processes: Mutex::default(),
             clock,
             trace: Mutex::new(vec![format!("{scenario:?}")]),

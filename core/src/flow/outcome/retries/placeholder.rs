@@ -8,7 +8,6 @@ use std::time::Duration;
 use crate::dead_letter::DeadLetterReason;
 use crate::flow::Flow;
 use crate::flow::disposition::Settled;
-use crate::outcome::FailReason;
 use crate::store::queue::History;
 
 /// The retention of the failed record. If it expired, a duplicate would be accepted behind its own placeholder.
@@ -16,7 +15,7 @@ pub(crate) const RETENTION: Duration = Duration::from_secs(10 * 365 * 24 * 3600)
 /// The shortest time between two checks of a placeholder.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Operators see this as the entry's error. It is a stored format.
-const MARK: &str = "a dead letter holds this key until it is redriven or archived";
+pub(crate) const MARK: &str = "a dead letter holds this key until it is redriven or archived";
 
 pub(crate) fn history() -> History {
     History { failures: 0, postponed: 1, last_error: Some(MARK.to_owned()) }
@@ -26,13 +25,12 @@ pub(crate) fn is_marked(history: &History) -> bool {
     history.failures == 0 && history.last_error.as_deref() == Some(MARK)
 }
 
-/// Returns whether the message's own operation has a dead letter. That of a conflicting duplicate holds no key.
+/// Returns whether the message's own operation has a dead letter that may hold a key. That of a conflicting duplicate
+/// holds none.
 pub(crate) fn is_needed(settled: &Settled) -> bool {
     match settled {
-        Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), .. } => {
-            *reason != FailReason::cancelled()
-        }
-        Settled::FailedBefore(failed) => failed.reason != FailReason::cancelled(),
+        Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), .. } => reason.may_hold_key(),
+        Settled::FailedBefore(failed) => failed.reason.may_hold_key(),
         _ => false,
     }
 }

@@ -1,10 +1,13 @@
 //! Tests of `dead_letter_holds_key`.
 
+use einmal::__private::describe_holders;
 use einmal::jobs::Enqueued;
-use einmal::operator::{Decided, Decision};
+use einmal::operator::{Decided, Decision, RetryAction};
+use einmal_test_support::logs::TraceCapture;
 use einmal_testkit::{Fault, Method};
 
 use super::*;
+use crate::common::controlled::assert_degraded;
 
 fn holding() -> DurableRetries {
     DurableRetries::default().dead_letter_holds_key(true)
@@ -42,8 +45,46 @@ async fn dead_job_holds_its_key_beyond_the_retention_until_a_redrive_succeeds() 
 }
 
 #[tokio::test]
+async fn held_key_is_reported_with_its_dead_letter_and_both_ways_out() {
+    let logs = TraceCapture::start();
+    let world = World::new();
+    world.fail("a1", REJECT);
+    let mut running = world.consumer(Lanes::Key, holding());
+    for (offset, id) in (0..).zip(["a1", "a2", "a4"]) {
+        running.source.push(record(offset, id));
+    }
+    assert_eq!(world.done_after(45).await, "");
+
+    let filter = format!("--scope {SCOPE} --id a1");
+    let expected = format!(
+        "The dead letter \"a1\" holds its key, and 2 messages wait behind it. Fix the cause and run `einmal redrive \
+         {filter}`, or skip it with `einmal archive {filter}`."
+    );
+    let retries = world.operator.retries(&format!("consumer:{SCOPE}")).await.unwrap();
+    assert_eq!(describe_holders(&retries), [expected]);
+    assert_eq!(logs.messages("holds its key, and 2 messages wait behind it").len(), 1);
+    assert_degraded(&running, &["2 held; 1 dead letter holds its key", "redriven or archived"]);
+}
+
+#[tokio::test]
+async fn only_an_operator_skips_a_message_without_holding_its_key() {
+    let world = World::new();
+    world.fail("a1", RETRY);
+    world.fail("b1", || Failure::park("by policy: needs a review"));
+    world.enqueue("a1 a2 b1 b2").await;
+    let _worker = world.job_worker(holding());
+    assert_eq!(world.done_after(10).await, "");
+    let groups = world.operator.retries("jobs:q").await.unwrap().groups;
+    let group = groups.iter().find(|group| group.cause().contains("down")).unwrap();
+    world.operator.change_retries("jobs:q", Some(&group.id), RetryAction::DeadLetter, &ada()).await.unwrap();
+    assert_eq!((&*world.done_after(20).await, world.dead_letters().await.len()), ("a2", 2));
+}
+
+#[tokio::test]
 async fn archiving_a_dead_letter_releases_its_key() {
     let (world, _worker) = with_dead_job().await;
+    let holders = describe_holders(&world.operator.retries("jobs:q").await.unwrap());
+    assert!(holders[0].contains("\"a1\" holds its key, and 1 message waits"), "{holders:?}");
     world.operator.archive(&world.dead_letters().await, &ada()).await.unwrap();
     assert_eq!(world.done_after(5).await, "a0 a2 b2");
     assert_eq!(world.started.count("a1"), 1);
