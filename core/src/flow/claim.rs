@@ -336,7 +336,8 @@ fn new_lease(
     let provisional = if let ClaimKind::Provisional(provisional) = kind { Some(provisional) } else { None };
     let position = subject.position();
     let queued = subject.queued().cloned();
-    let lease = Lease::new(&flow.leases, claim, position, queued, provisional, mode, sent_at);
+    let mut lease = Lease::new(&flow.leases, claim, position, queued, provisional, mode, sent_at);
+    lease.precedes_handover = subject.message().is_some_and(|message| message.precedes_handover(flow));
     lease.enable_steps(subject.identity().and_then(|identity| identity.fingerprint));
     lease
 }

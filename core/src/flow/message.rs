@@ -31,6 +31,8 @@ pub(crate) struct Message {
     tried: AtomicBool,
     /// Whether a run under a provisional claim may have been interrupted. The store has no record of that.
     interrupted: AtomicBool,
+    /// Whether a try of this delivery has failed or was postponed, with durable retries.
+    was_deferred: AtomicBool,
     /// Whether its last try took long to fail.
     failed_slowly: AtomicBool,
     /// Why the handler has first rejected this delivery.
@@ -50,6 +52,7 @@ impl Message {
             retry_history: Mutex::new(None),
             observed: AtomicBool::new(false),
             tried: AtomicBool::new(false),
+            was_deferred: AtomicBool::new(false),
             failed_slowly: AtomicBool::new(false),
             rejection: OnceLock::new(),
             interrupted: AtomicBool::new(false),
@@ -138,6 +141,7 @@ impl Message {
 
     /// Sets the history with which the message waits in the store.
     pub(super) fn set_retry_history(&self, history: History) {
+        self.was_deferred.store(true, Ordering::Relaxed);
         match &self.queued {
             Some(entry) => *entry.history() = history,
             None => {
@@ -149,6 +153,14 @@ impl Message {
     /// Returns the history that the last try of a message from a broker has left.
     pub(crate) fn take_retry_history(&self) -> Option<History> {
         self.retry_history.lock().unwrap_or_else(PoisonError::into_inner).take().map(|history| *history)
+    }
+
+    /// Returns whether this is a broker's delivery that has had no chance yet to move into the store.
+    pub(super) fn precedes_handover(&self, flow: &Flow) -> bool {
+        flow.retries.durable.is_some_and(|durable| !durable.waits_in_place)
+            && self.queued.is_none()
+            && !self.is_retried_by_caller
+            && !self.was_deferred.load(Ordering::Relaxed)
     }
 
     /// Records that a job is ready for its next attempt, so that it goes to another worker if it gets no slot here.

@@ -103,6 +103,8 @@ pub(crate) struct Lease {
     pub(in crate::flow) unstored_transition: Option<Box<(Arc<Flow>, Transition)>>,
     /// Whether the dead letter that is confirmed under this claim holds its ordering key.
     pub(in crate::flow) holds_key: bool,
+    /// See [`Message::precedes_handover`](crate::flow::Message::precedes_handover).
+    pub(in crate::flow) precedes_handover: bool,
     /// See [`Context::is_rebuilding`].
     pub(in crate::flow) is_rebuilding: bool,
     /// Whether the handler has failed only after a long time, as in a timeout.
@@ -161,6 +163,7 @@ impl Lease {
             shared_outcome: None,
             unstored_transition: None,
             holds_key: false,
+            precedes_handover: false,
             is_rebuilding: false,
             has_failed_slowly: false,
             rejection: OnceLock::new(),
@@ -401,6 +404,7 @@ impl Lease {
         let mut successor =
             Self::from_parts(Arc::clone(&self.held), self.mode, self.renewal.take(), self.progress);
         successor.holds_key = self.holds_key;
+        successor.precedes_handover = self.precedes_handover;
         successor
     }
 }

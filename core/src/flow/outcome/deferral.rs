@@ -93,10 +93,14 @@ pub(in crate::flow) fn unavailable(
         false => age >= flow.policy.max_age(),
     };
     let has_limit = is_local || !plan::limits(flow, entry).outlasts_outages;
-    if has_ended && has_limit {
+    let is_overdue = has_ended && has_limit;
+    // After a crash and downtime, a message can be overdue before its tries. It gets them in the store.
+    if is_overdue && !lease.precedes_handover {
         return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
     }
-    let delay = jittered(&*flow.clock, age.min(MAX_DELAY), 0.5..1.0).max(MIN_DELAY);
+    // If an overdue message can't be stored, its last try must follow in this worker, and not after a redelivery.
+    let ceiling = if is_overdue { MIN_DELAY } else { age.min(MAX_DELAY) };
+    let delay = jittered(&*flow.clock, ceiling, 0.5..1.0).max(MIN_DELAY);
     let error = error.as_ref().map(ErrorChain::shortened);
     flow.reports
         .outage

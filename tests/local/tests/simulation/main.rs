@@ -131,7 +131,8 @@ fn number_from_env(name: &str) -> Option<u64> {
 #[test]
 fn overlapping_faults_break_no_safety_or_liveness_rule() {
     // The further seeds have the remaining inboxes with durable retries, and expiry in a rebuild.
-    let short = (0..Inbox::VARIANTS).chain([15, 19, 23, 32]);
+    // In seed 68, a message is past its deadline before it has moved into the store.
+    let short = (0..Inbox::VARIANTS).chain([15, 19, 23, 32, 68]);
     // With these, keys wait to share a lookup while the pool is full, without and with a rate limit.
     // That depends on their exact traces, so they must stay without skipped records.
     let full_pool = [58, 214];

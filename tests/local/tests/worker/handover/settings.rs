@@ -8,7 +8,7 @@ use einmal::worker::{DurableRetries, Lanes, WorkerBuilder};
 use einmal::{Context, Failure, FjallConfig, FjallStore, FjallTx, Policy, Reply, TxHandler};
 use einmal_test_support::logs::TraceCapture;
 
-use super::fixture::{Scene, push};
+use super::fixture::{Scene, push, record};
 use crate::common::controlled::{Rig, assert_degraded};
 use crate::common::*;
 
@@ -84,6 +84,28 @@ async fn stored_messages_finish_first_after_a_deploy_that_stops_storing() {
         scene.heal().await;
         scene.rig.wait(20 * SECOND).await;
         assert_eq!(scene.done(), expected);
+    }
+}
+
+#[tokio::test]
+async fn message_that_is_overdue_after_downtime_gets_its_tries_unless_it_cannot_be_stored() {
+    for can_be_stored in [true, false] {
+        let scene = Scene { failure: || Failure::unavailable("down"), ..Scene::failing("a1") };
+        let policy = Policy::builder().max_age(60 * SECOND).build().unwrap();
+        let builder = || scene.builder(Lanes::Partition).policy(policy);
+        let mut old = scene.start(builder().strict_partition_order());
+        push(&mut old, "a1").await;
+        old.kill().await;
+        scene.rig.clock.advance(120 * SECOND);
+
+        let mut new = scene.start(builder());
+        let padding = if can_be_stored { Vec::new() } else { vec![b' '; 17 << 20] };
+        let headers = [record("a1").headers(), &[("padding".into(), Some(padding.into()))]].concat();
+        new.source.push(record("a1").with_headers(headers));
+        scene.rig.wait(300 * SECOND).await;
+        assert_eq!(scene.rig.dead_ids(), ["a1"]);
+        let tries = scene.rig.calls.count("a1");
+        assert!(if can_be_stored { tries >= 5 } else { tries == 3 }, "{tries} tries");
     }
 }
 
