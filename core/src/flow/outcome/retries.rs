@@ -53,7 +53,8 @@ impl DurableRetries {
     /// discarded. The key continues about two seconds later, or 50 ms for each held key if that is longer.
     ///
     /// Such dead letters always go to the store, and their IDs stay marked as failed for ten years. A conflicting
-    /// duplicate, an expired message, and one that an operator has skipped hold no key. Without `order_by_key`, the messages that a batch handler has already run can't be held.
+    /// duplicate, an expired message, and one that an operator has skipped hold no key. Without `order_by_key`, the
+    /// messages that a batch handler has already run can't be held.
     pub const fn dead_letter_holds_key(mut self, holds: bool) -> Self {
         self.dead_letter_holds_key = Some(holds);
         self
