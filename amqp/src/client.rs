@@ -50,6 +50,7 @@ pub(crate) mod requeue;
 pub(crate) mod rescue;
 mod starvation;
 pub(crate) mod subscription;
+mod takeover;
 pub(crate) mod tls;
 pub(crate) mod unreadable;
 pub(crate) mod wire;

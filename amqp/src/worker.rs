@@ -54,9 +54,10 @@ pub enum AmqpWorkerError {
 /// 1. After 3 redeliveries, or half of a smaller limit, it saves a backup among the store's dead letters and
 ///    processes the message as usual. The backup is removed when the message is settled. If the broker drops the
 ///    message first, the backup remains for a redrive, and a running worker logs a warning once the queue is empty.
-/// 2. It republishes the message to the end of the queue, which resets the count. An unordered message is republished
-///    at half the limit, or after 3 redeliveries if the limit is unknown, and an ordered one at three quarters.
-///    Messages that were delivered together keep their order, but later messages overtake them.
+/// 2. It republishes an unordered message to the end of the queue, which resets the count. That happens at half the
+///    limit, or after 3 redeliveries if the limit is unknown. At three quarters, an ordered message moves into the store
+///    and runs from there. It is republished instead, so that later messages overtake it, without durable retries, if it
+///    is a request, or if the store fails, has no ordered queue or would not outlive the worker.
 /// 3. It moves the message to the dead-letter queue if republishing fails, and either the backup has failed or three
 ///    quarters of the limit are used. Republishing fails on a full `reject-publish` queue, and without write
 ///    permission on `amq.default`.
@@ -94,7 +95,7 @@ pub enum AmqpWorkerError {
 /// exchange that does not exist, and a delay queue that does not return its messages.
 ///
 /// A message that fails and then crashes its process can be redelivered `max_attempts` + `max_crashes` + 2 times, 12
-/// by default, before it is dead-lettered. With durable retries, only the first attempt counts, which makes 8. The
+/// by default, before it is dead-lettered. If it waits in the store, only the first attempt counts, which makes 8. The
 /// consumer warns if `x-delivery-limit` is below that number. Backups do not cover a policy with a limit below 3.
 ///
 /// Unless the DLQ has its own dead-letter exchange, it loses dead letters to a TTL or to a length limit that drops
@@ -185,8 +186,7 @@ impl AmqpWorker {
 /// The default scope is the queue. ID sources see the property `message_id` as the header `message-id`.
 ///
 /// By default, messages are processed in no particular order ([`Lanes::None`]), because a queue with several
-/// consumers has no order to preserve. To preserve the queue's order, call `strict_partition_order`, with one consumer
-/// or with a [single active consumer](crate::Queues::single_active_consumer).
+/// consumers has no order to preserve. With `order_by_key` or `strict_partition_order`, one replica reads at a time.
 ///
 /// If you pass your own `WorkerConfig`, set its `lanes`, because its default is [`Lanes::Partition`].
 pub type AmqpWorkerBuilder = WorkerBuilder<AmqpConfig>;
@@ -258,7 +258,7 @@ impl Adapter for AmqpConfig {
         let worker = Arc::new(worker(settings.originals(to_stored, from_stored))?);
         await_broker(worker.health(), self.queue());
         let policy = if self.replies { policy } else { worker.policy_at_broker() };
-        let expectations = Some(Expectations::from_policy(&policy).with_period(worker.retry_period()));
+        let expectations = Some(Expectations::from_policy(&policy));
         Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expectations, in_order })
     }
 }

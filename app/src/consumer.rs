@@ -81,13 +81,15 @@ impl<K: Source> Consumer<K> {
     /// | source | key | messages without a key |
     /// |---|---|---|
     /// | Kafka, your own source | the record key | run in the order of their partition |
-    /// | RabbitMQ | the routing key, unless it is the queue's name | are unordered |
-    /// | NATS | the subject, unless it is the stream's name | are unordered |
+    /// | RabbitMQ | the routing key, unless it is the queue's name | share one key |
+    /// | NATS | the subject, unless it is the stream's name | share one key |
     /// | SQS | the message group | are unordered |
     ///
-    /// A [format](Self::format) or [a field](Self::order_by_field) can provide another key. An empty key counts as no key, and a message without a key
-    /// delays no others while it waits in the store. Messages that are in the store already keep their order. Jobs and
-    /// MQTT messages are always ordered by key.
+    /// A [format](Self::format) or [a field](Self::order_by_field) can provide another key, and an empty key counts as no
+    /// key. Messages that are in the store already keep their order. Jobs and MQTT messages are always ordered by key.
+    ///
+    /// A dead letter [holds its key](DurableRetries::dead_letter_holds_key) until it is redriven or archived. On RabbitMQ
+    /// and NATS, one replica reads at a time.
     ///
     /// A batch or a shared transaction has several keys, so a slow one delays those keys.
     ///
@@ -110,8 +112,7 @@ impl<K: Source> Consumer<K> {
     }
 
     /// Handles each partition or queue in order even if a message fails: it blocks all later messages until it
-    /// succeeds or is dead-lettered. [Durable retries](Self::durable_retries) are then off by default. If you turn them
-    /// on, a message waits in place until its deadline.
+    /// succeeds or is dead-lettered. On RabbitMQ and NATS, one replica reads at a time.
     pub fn strict_partition_order(self) -> Self {
         self.configure(WorkerBuilder::strict_partition_order)
     }
@@ -135,10 +136,9 @@ impl<K: Source> Consumer<K> {
 
     /// Sets the [`DurableRetries`], with which a failing message delays only its own key, or turns them off with `None`.
     ///
-    /// The store holds the only copy of a waiting message. So they are on by default only for jobs, and on a durable
-    /// store. On other stores, this call accepts the risk.
-    /// They are also off by default with [`strict_partition_order`](Self::strict_partition_order), with RabbitMQ's
-    /// replies, and in [your own loop](Self::from_loop).
+    /// By default, a message waits in the store only if that is durable, and otherwise at its broker. This call makes it
+    /// wait in any store, which then holds its only copy. With [`strict_partition_order`](Self::strict_partition_order),
+    /// and from a FIFO queue on a shared store, it stays at its broker regardless.
     ///
     /// Without them, a message gets five [attempts](Self::policy), and the [circuit breaker](Self::circuit_breaker) is on.
     pub fn durable_retries(self, retries: impl Into<Option<DurableRetries>>) -> Self {

@@ -14,7 +14,6 @@ mod nats;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 mod report;
-mod retries;
 mod scope;
 #[cfg(feature = "sqs")]
 mod sqs;
@@ -120,7 +119,6 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DoctorArgs) -> Result<Exit> 
 /// Sets `stranded` to the number of stored messages without a running consumer, if the store can be read.
 async fn check_store(global: &GlobalArgs, args: &DoctorArgs, stranded: &mut Option<u64>) -> Result<Checked> {
     let (name, mut findings) = store::check(global).await?;
-    let mut retries = None;
     let mut projection = None;
     let mut stored = Err(anyhow::anyhow!("the store was not read"));
     let scopes = if findings.iter().any(Finding::is_failure) {
@@ -128,7 +126,6 @@ async fn check_store(global: &GlobalArgs, args: &DoctorArgs, stranded: &mut Opti
     } else {
         let subscription = args.broker.as_ref().and_then(Broker::subscription);
         let read = async |operator: &_| {
-            retries = retries::check(operator);
             projection = Some(check_projection(operator).await);
             let scopes = args.scope.scopes(subscription.as_ref());
             stored = check_stored_messages(operator, &scopes).await.map_err(Into::into);
@@ -136,7 +133,6 @@ async fn check_store(global: &GlobalArgs, args: &DoctorArgs, stranded: &mut Opti
         };
         Box::pin(store::read_unchanged(global, read)).await
     };
-    findings.push(retries.unwrap_or_else(|| retries::infer(&findings)));
     findings
         .push(projection.unwrap_or_else(|| Finding::unchecked("projection", "the store was not read", "")));
     match stored {

@@ -76,6 +76,8 @@ pub(crate) struct Flow {
     pub(crate) retry_rejected: bool,
     /// Whether the messages come from the user's own loop, which reports no rebalances.
     pub(crate) is_own_loop: bool,
+    /// The ordering key that counts as no key, because it is the address of the whole queue or stream.
+    pub(crate) ignored_key: Option<Arc<str>>,
 
     // The identity of messages.
     pub(crate) identifier: Identifier,

@@ -173,6 +173,7 @@ pub mod __private {
     pub use crate::message::fingerprint::with_whole_path;
     pub use crate::message::format::event::with_union_branches;
     pub use crate::message::identify::{has_envelope, with_id_choices};
+    pub use crate::message::marks::{near_delivery_limit, sharing_missing_key};
     pub use crate::message::order_field::string_or_number;
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
     pub use crate::operator::endpoints::{
@@ -192,7 +193,8 @@ pub mod __private {
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::settings::{
-        ask_for_order, clock_of, for_harness, ignore_ordering_key, warn_if_offsets_are_needed,
+        ask_for_order, clock_of, discard_dead_letters, for_harness, ignore_ordering_key,
+        warn_if_offsets_are_needed,
     };
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::config::with_test_format;
@@ -203,6 +205,7 @@ pub mod __private {
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_field, orders_by_key};
     pub use crate::worker::pull::discards::with_ongoing_loss;
+    pub use crate::worker::reader_lease::{Reader, ReaderLease};
     pub use crate::worker::reports::deployment::Deployment;
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
 }

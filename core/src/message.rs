@@ -8,6 +8,7 @@ pub(crate) mod fingerprint;
 pub mod format;
 pub(crate) mod id;
 pub(crate) mod identify;
+pub(crate) mod marks;
 pub(crate) mod order_field;
 pub(crate) mod origin;
 pub(crate) mod payload;

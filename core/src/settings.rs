@@ -64,8 +64,6 @@ pub struct Settings {
     originals: Originals,
     /// Set for the worker of a job queue.
     pub(crate) job_queue: Option<QueueName>,
-    /// Whether the program has asked for the order of each key, as opposed to an order that its source keeps unasked.
-    pub(crate) asks_for_order: bool,
     sources: Option<Sources>,
     spans: Spans,
     pub(crate) mode: ModeSwitch,
@@ -100,7 +98,6 @@ impl Default for Settings {
             stores_dead_letters: false,
             originals: Originals::default(),
             job_queue: None,
-            asks_for_order: false,
             sources: None,
             spans: Spans::default(),
             mode: ModeSwitch::default(),
@@ -123,7 +120,12 @@ pub fn ignore_ordering_key(settings: &mut Settings, key: &str) {
 
 /// For adapters: records that the program has asked for the order of each key, by choosing the source of that key.
 pub const fn ask_for_order(settings: &mut Settings) {
-    settings.asks_for_order = true;
+    settings.retry_setup.asks_for_order = true;
+}
+
+/// For adapters: records that dead letters are discarded automatically, so that none holds its key by default.
+pub const fn discard_dead_letters(settings: &mut Settings) {
+    settings.retry_setup.may_lose_dead_letters = true;
 }
 
 /// For the test harness: limits the attempts as a consumer with durable retries does.
@@ -208,8 +210,8 @@ impl Settings {
         self
     }
 
-    /// For adapters that reply to requests: turns durable retries off by default, because a request stays in its broker
-    /// until it has a result, and its sender does not wait for hours.
+    /// For adapters that reply to requests: makes messages wait at their broker by default, where a request must stay
+    /// until it has a result.
     #[doc(hidden)]
     pub const fn sending_replies(mut self, sends_replies: bool) -> Self {
         if sends_replies {
@@ -461,6 +463,7 @@ impl Settings {
             retries,
             batches: BatchState { has_chosen_size: self.policy.set.batch.is_some(), ..BatchState::default() },
             is_own_loop: self.runner == Runner::OwnLoop,
+            ignored_key: self.ignored_key,
         })
     }
 }

@@ -21,6 +21,7 @@ mod processing;
 pub mod pull;
 #[doc(hidden)]
 pub mod quota;
+pub(crate) mod reader_lease;
 pub(crate) mod reports;
 pub(crate) mod stored;
 mod wait;
@@ -231,7 +232,8 @@ struct Shared {
     blocked_partitions: Option<BlockedPartitions>,
     /// Whether messages with the same key have an order, which a redrive must keep.
     has_order: bool,
-    /// `None` for jobs, and for a broker's messages that have neither durable retries nor an order.
+    /// `None` for jobs, without an ordered queue, and for a broker's messages that have neither durable retries nor an
+    /// order.
     handover: Option<handover::Handovers>,
     /// `None` if the handler takes one message at a time.
     batch: Option<BatchLimits>,
@@ -306,13 +308,7 @@ impl Worker {
         config: WorkerConfig,
     ) -> Result<Self, InvalidSetting> {
         let handler = Arc::<H>::clone(&idempotent.handler);
-        Self::from_flow(
-            Arc::clone(&idempotent.flow),
-            handler,
-            config,
-            OrderRule::default(),
-            /* asks_for_order */ false,
-        )
+        Self::from_flow(Arc::clone(&idempotent.flow), handler, config, OrderRule::default())
     }
 
     fn from_flow(
@@ -320,7 +316,6 @@ impl Worker {
         handler: Arc<dyn Run>,
         config: WorkerConfig,
         order_rule: OrderRule,
-        asks_for_order: bool,
     ) -> Result<Self, InvalidSetting> {
         let limits = config.limits;
         within("limits.deliveries", &limits.deliveries, 1..=1_000_000)?;
@@ -331,8 +326,7 @@ impl Worker {
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
         let health = HealthCell::default();
         health.include(flow.client.store.health());
-        let may_overtake = flow.retries.durable.is_some_and(|retries| retries.overtake);
-        let has_distinct_keys = asks_for_order && !may_overtake && handler.may_succeed_after_failure();
+        let has_distinct_keys = flow.retries.keeps_key_order && handler.may_succeed_after_failure();
         let batch = handler.batch(&flow.policy).map(|(max_len, linger)| BatchLimits {
             max_len,
             linger,

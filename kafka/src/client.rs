@@ -54,6 +54,7 @@ pub(crate) mod resets;
 pub(crate) mod rotation;
 pub(crate) mod scan;
 pub(crate) mod session;
+mod single_partitions;
 pub(crate) mod stalls;
 pub(crate) mod start_offset;
 pub(crate) mod state;

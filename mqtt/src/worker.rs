@@ -45,10 +45,13 @@ impl Adapter for MqttConfig {
 
     fn join(
         self,
-        chosen: Chosen<JobLetters>,
+        mut chosen: Chosen<JobLetters>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<MqttWorker, InvalidSetting> {
         einmal::__private::warn_if_offsets_are_needed(&chosen.settings, "MQTT");
+        if self.max_dead_letters.is_some() {
+            einmal::__private::discard_dead_letters(&mut chosen.settings);
+        }
         let intake = JobIntake::join("mqtt:", self.bound, chosen, worker)?;
         einmal::__private::warn_if_store_is_too_small(&intake, self.session.max_payload);
         let reason = format!("connecting to the MQTT broker {}", self.connection.address());

@@ -11,7 +11,7 @@ use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::__private::Deployment;
-use einmal::__private::{with_ongoing_loss, with_ttl};
+use einmal::__private::{sharing_missing_key, with_ongoing_loss, with_ttl};
 use einmal::worker::pull::{
     Backlog, Discards, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription,
 };
@@ -64,6 +64,8 @@ struct State {
     checked_until: Duration,
     has_new_settings: bool,
     was_disconnected: bool,
+    /// The error that has ended the last batch early. It is returned next, because the rest of that batch may be lost.
+    interruption: Option<PullError>,
     last_received: u64,
     /// How many polls of the backlog in a row have found no other worker.
     polls_alone: u32,
@@ -114,7 +116,8 @@ impl Source {
         // is then overtaken until its deadline, so such a batch gets more time, and fits even the largest messages.
         let mut max = max;
         let mut batch_wait = BATCH_WAIT;
-        if self.state().expects_redeliveries {
+        // The worker asks without a wait only for redeliveries.
+        if wait.is_zero() || self.state().expects_redeliveries {
             max = max.min(self.max_bytes(session) / (session.client.max_payload() + MAX_SUBJECTS_LEN)).max(1);
             batch_wait = (self.state().consumer.config.deadline() / 10).clamp(BATCH_WAIT, MAX_WAIT);
         }
@@ -199,7 +202,7 @@ impl Source {
             .with_headers(message.headers)
             .with_sent_at(Some(stored_at))
             .with_origin(origin.clone());
-        let delivery = with_ttl(delivery, stored_at, ttl);
+        let delivery = sharing_missing_key(with_ttl(delivery, stored_at, ttl));
         let mut pulled =
             Pulled::new(id, format!("{generation} {}", message.reply), delivery, Some(message.count));
         pulled.sequence = Some(message.sequence);
@@ -271,6 +274,8 @@ impl PullClient for Source {
         let settings = &consumer.config;
         let mut subscription = Subscription::new(settings.deadline());
         subscription.max_wait = MAX_WAIT;
+        // The creation time identifies a consumer that workers reach through different addresses.
+        subscription.sequence_of = Some(format!("{} {}", config.queue, consumer.created));
         subscription.max_batch =
             [settings.max_batch, settings.max_ack_pending].into_iter().fold(256, at_most);
         subscription.max_deliveries = u32::try_from(settings.max_deliver).ok().filter(|max| *max > 0);
@@ -292,6 +297,9 @@ impl PullClient for Source {
         if self.state().has_new_settings {
             return Err(PullError::unavailable("the consumer's settings have changed"));
         }
+        if let Some(error) = self.state().interruption.take() {
+            return Err(error);
+        }
         let session = self.connector.session().await?;
         let mut batch = Vec::new();
         let generation = self.state().generation;
@@ -303,6 +311,7 @@ impl PullClient for Source {
             if batch.is_empty() {
                 return Err(error.into());
             }
+            self.state().interruption = Some(error.into());
         }
         batch.last().inspect(|last| self.state().last_received = last.sequence);
         // The creation time identifies a consumer that workers reach through different addresses.

@@ -21,9 +21,11 @@ use crate::{DeadLetterSubject, NatsConfig, NatsConnection, subject};
 /// message is redelivered after `AckWait`. While the stream has no leader, the worker can't extend deadlines, so its
 /// messages may return as duplicates.
 ///
-/// Without durable retries, retries within the policy's `max_wait`, and all retries of ordered messages, wait in the
-/// worker. A longer wait is a delayed `Nak`, which uses one delivery. A starting worker that keeps order first sorts
-/// the waiting redeliveries, as many as its `limits` allow.
+/// If a failed message stays at the broker, retries within the policy's `max_wait`, and all retries of ordered messages,
+/// wait in the worker. A longer wait is a delayed `Nak`, which uses one delivery.
+///
+/// A worker that keeps order first collects the consumer's unacknowledged messages, as many as its `limits` allow, and
+/// sorts them. It waits at most one `AckWait` for them.
 ///
 /// # `MaxDeliver`
 /// With a limit, the worker backs up a redelivered message among the store's dead letters on each of its last two

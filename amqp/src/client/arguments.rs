@@ -53,12 +53,6 @@ impl Expectations {
         }
     }
 
-    /// Applies the period of durable retries, if a message waits for them in the broker at all.
-    pub(crate) fn with_period(self, period: Option<Duration>) -> Self {
-        let period = period.filter(|_| !self.total_backoff.is_zero());
-        Self { total_backoff: period.unwrap_or(self.total_backoff), ..self }
-    }
-
     /// Returns a warning if an ordered message's retries can outlast the broker's `consumer_timeout`.
     pub(crate) fn check_ordered_backoff(self, consumer_timeout: Duration) -> Option<Finding> {
         (self.total_backoff >= consumer_timeout).then(|| {
@@ -126,6 +120,8 @@ pub(crate) struct QueueProperties {
     pub(crate) single_active: Option<bool>,
     /// Whether it is known to be a quorum queue.
     pub(crate) is_quorum: bool,
+    /// Whether the queue is known not to be deleted with its last consumer.
+    pub(crate) outlasts_consumers: bool,
     pub(crate) subscription_rule: SubscriptionRule,
 }
 
@@ -155,6 +151,7 @@ pub(crate) async fn properties(
                     drops_oldest: false,
                     deleting_length: None,
                     is_quorum: false,
+                    outlasts_consumers: false,
                     single_active,
                     subscription_rule,
                 }
@@ -190,6 +187,7 @@ pub(crate) async fn properties(
         drops_oldest,
         deleting_length,
         is_quorum,
+        outlasts_consumers: !arguments.contains_key(AUTO_DELETE) && !arguments.contains_key(EXCLUSIVE),
         single_active,
         subscription_rule,
     }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::Deployment;
+use einmal::__private::{Deployment, ReaderLease, sharing_missing_key};
 use einmal::Delivery;
 use einmal::worker::{Assignment, BackupId, HealthCell, Incoming, Worker};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
@@ -124,7 +124,19 @@ impl ConsumerState {
             },
             () = stopped => return ChannelEnd::Shutdown,
         }
-        match self.consume(&connection).await {
+        let lease = self.reader_lease();
+        let mut consume = Box::pin(self.consume(&connection, lease.as_ref()));
+        let consumed = match &lease {
+            None => (&mut consume).await,
+            Some(lease) => tokio::select! {
+                consumed = &mut consume => consumed,
+                never = lease.maintain() => match never {},
+            },
+        };
+        drop(consume);
+        // If the broker does not have the messages back yet, the next reader waits for that.
+        OptionFuture::from(lease.as_ref().map(ReaderLease::release)).await;
+        match consumed {
             Ok(()) => {
                 self.broker.close(connection).await;
                 ChannelEnd::Shutdown
@@ -159,7 +171,11 @@ impl ConsumerState {
         delays.check_version(&version).map_err(ChannelEnd::Fatal)
     }
 
-    async fn consume(&self, connection: &Connection) -> Result<(), ChannelError> {
+    async fn consume(
+        &self,
+        connection: &Connection,
+        lease: Option<&ReaderLease>,
+    ) -> Result<(), ChannelError> {
         let queue = &self.config.queue;
         let channel = self.broker.with_timeout(connection.create_channel()).await?;
         let is_bound = self.bind(connection).await?;
@@ -185,10 +201,12 @@ impl ConsumerState {
         };
         let ended = tokio::select! {
             ended = self.dispatch_and_acknowledge(&mut deliveries) => ended,
-            lost = self.subscribe_while_store_is_available(connection, &channel, &subscription, consumers) => Err(lost),
-            lost = self.monitor(connection, &subscription) => Err(lost),
+            lost = self.subscribe_while_store_is_available(connection, &channel, &subscription, lease, consumers) => Err(lost),
+            lost = self.watch_lease(lease, &subscription) => Err(lost),
+            lost = self.monitor(connection, &subscription, lease) => Err(lost),
             lost = self.keep_topology(connection, is_bound) => Err(lost),
         };
+        self.ack_context.window.record_blocked(self.is_blocked_by_retries());
         self.clear_channel_issues();
         deliveries.mailbox.end();
         deliveries.assignment.closing.cancel();
@@ -306,6 +324,7 @@ impl ConsumerState {
             true => einmal::__private::keep_delivery_id(delivery),
             false => delivery,
         };
+        let delivery = if self.in_order { sharing_missing_key(delivery) } else { delivery };
         deliveries.acks.delivered(lapin_delivery.acker);
         deliveries.subscription.count_delivery();
         let risk = deliveries.delivery_limit.risk(&delivery);

@@ -23,6 +23,8 @@ pub(crate) enum ChannelError {
     PrefetchIncreased,
     #[error("the store is unavailable, or the worker is paused")]
     Paused,
+    #[error("this replica is no longer the queue's one reader")]
+    NotReader,
     #[error("the channel was closed while it had no consumer")]
     Closed,
 }

@@ -75,7 +75,7 @@ impl<'a> Consumers<'a> {
 
 impl Drop for Consumers<'_> {
     fn drop(&mut self) {
-        if self.state.cancel_breaks_order() {
+        if self.state.must_return_before_cancel() {
             // The first poll sends the close, after which a dropped consumer sends nothing. The response is not
             // awaited, because the broker may never send it. On a channel that has already ended, this does nothing.
             let _ = self.channel.close(200, "done".into()).now_or_never();

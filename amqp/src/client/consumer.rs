@@ -168,6 +168,7 @@ impl AmqpConsumer {
                 .as_ref()
                 .map(|dead_letters| dead_letters.for_source(&config.queue)),
             backups: worker.as_deref().map(Backups::new),
+            worker: worker.clone(),
             in_dead_letter_queue: Mutex::default(),
             backed_up: Mutex::default(),
             intake: Arc::clone(&intake),
@@ -243,7 +244,9 @@ async fn run(state: &ConsumerState) -> Result<(), AmqpError> {
         let cause = match served {
             ChannelEnd::Shutdown => return Ok(()),
             ChannelEnd::Fatal(error) => return Err(error),
-            ChannelEnd::Lost(ChannelError::PrefetchIncreased | ChannelError::Paused) => continue,
+            ChannelEnd::Lost(
+                ChannelError::PrefetchIncreased | ChannelError::Paused | ChannelError::NotReader,
+            ) => continue,
             ChannelEnd::Lost(cause) => cause,
         };
         if state.stopping.intake.is_cancelled() {

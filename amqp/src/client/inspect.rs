@@ -36,6 +36,8 @@ pub(crate) struct Inspection {
     pub(crate) failed_polls: Option<(u32, Instant)>,
     /// Whether the broker has closed the connection in response to the last passive declaration.
     pub(crate) has_poll_disconnected: bool,
+    /// Whether the queue's other consumers have outlasted a takeover, so that the next need not wait for them.
+    pub(crate) has_lasting_consumers: bool,
     /// Whether the warnings about the exchanges' options have been logged.
     pub(crate) are_exchanges_checked: bool,
     /// Whether the warnings about ignored binding keys have been logged.
@@ -63,6 +65,10 @@ impl ConsumerState {
     /// Returns the length at which the queue deletes unread messages, if that is known.
     pub(crate) fn deleting_length(&self) -> Option<u64> {
         self.inspection().properties?.deleting_length
+    }
+
+    pub(crate) fn outlasts_consumers(&self) -> bool {
+        self.inspection().properties.is_some_and(|properties| properties.outlasts_consumers)
     }
 
     pub(crate) fn is_quorum_queue(&self) -> bool {
@@ -110,6 +116,7 @@ impl ConsumerState {
                 drops_oldest: false,
                 deleting_length: None,
                 is_quorum: declared.quorum,
+                outlasts_consumers: true,
                 single_active: Some(declared.single_active_consumer),
                 subscription_rule: SubscriptionRule::MayCancel,
             },

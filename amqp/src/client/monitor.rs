@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::{Reader, ReaderLease};
 use einmal::Backoff;
 use einmal::check::Finding;
 use einmal::worker::IssueKind;
@@ -100,7 +101,12 @@ impl ConsumerState {
 
     /// Polls the queue until the channel must be replaced: the broker does not respond, it has silently lost the
     /// consumer, or the prefetch can be increased.
-    pub(crate) async fn monitor(&self, connection: &Connection, subscription: &Subscription) -> ChannelError {
+    pub(crate) async fn monitor(
+        &self,
+        connection: &Connection,
+        subscription: &Subscription,
+        lease: Option<&ReaderLease>,
+    ) -> ChannelError {
         let queue = &self.config.queue;
         let window = &self.ack_context.window;
         let began = Instant::now();
@@ -109,6 +115,7 @@ impl ConsumerState {
         let mut inspected_at = began;
         let mut delayed = DelayedMessages::new(&self.config);
         let mut channel = None;
+        let mut delivered = 0;
         loop {
             sleep(POLL_INTERVAL).await;
             let tag = subscription.tag();
@@ -136,21 +143,10 @@ impl ConsumerState {
             if !window.has_at_risk() {
                 self.health.issue(IssueKind::DeliveryLimit).clear();
             }
-            if window.take_was_crowded() && stats.as_ref().is_none_or(|stats| stats.message_count() > 0) {
-                let fix = match self.ack_context.requeuer.may_republish() {
-                    true => "configure delay queues (`delays`)",
-                    false => {
-                        "give the queue x-overflow reject-publish, so that they can be republished to it"
-                    }
-                };
-                let problem = format!(
-                    "so many messages of {queue:?} wait for their retry that they block the others: {fix}, or set a \
-                     larger prefetch"
-                );
-                self.health.issue(IssueKind::AmqpWaiting).degrade(problem);
-            } else {
-                self.health.issue(IssueKind::AmqpWaiting).clear();
-            }
+            let is_stuck = std::mem::replace(&mut delivered, subscription.delivered()) == delivered;
+            let has_backlog = stats.as_ref().is_none_or(|stats| stats.message_count() > 0);
+            let problem = self.crowding(is_stuck && !subscription.has_capacity()).filter(|_| has_backlog);
+            self.health.issue(IssueKind::AmqpWaiting).set_degraded(problem);
             let is_consuming =
                 tag.is_some() && tag == subscription.tag() && !self.stopping.intake.is_cancelled();
             let Some(stats) = stats else {
@@ -164,14 +160,22 @@ impl ConsumerState {
             // A quorum queue with a slow leader reports no consumers.
             if stats.consumer_count() > 0 {
                 self.report_other_consumers(stats.consumer_count() > 1);
+                self.inspection().has_lasting_consumers &= stats.consumer_count() > 1;
             }
+            let lacks_reader = stats.consumer_count() == 0
+                && lease.is_some_and(|lease| lease.reader() == Some(Reader::Other))
+                && !self.is_worker_paused();
             let poll = Poll {
                 ready: stats.message_count(),
                 consumers: stats.consumer_count(),
                 delivered: subscription.delivered(),
-                can_receive: is_consuming && subscription.has_capacity(),
+                can_receive: (is_consuming && subscription.has_capacity()) || lacks_reader,
             };
             match starvation.observe(queue, poll) {
+                Some(_) if lacks_reader => self.health.issue(IssueKind::NoDeliveries).degrade(format!(
+                    "another replica of this scope is the one reader of {queue:?}, but the queue has messages and no \
+                     consumer: check that replica, and give the consumers of different brokers different scopes"
+                )),
                 Some(problem) => self.health.issue(IssueKind::NoDeliveries).degrade(problem),
                 None => self.health.issue(IssueKind::NoDeliveries).clear(),
             }
@@ -193,6 +197,34 @@ impl ConsumerState {
         }
     }
 
+    /// Returns whether ordered messages wait in the worker, together with those behind them.
+    pub(crate) fn is_blocked_by_retries(&self) -> bool {
+        self.in_order && self.worker.as_ref().is_some_and(|worker| worker.has_waiting_deliveries())
+    }
+
+    /// Describes the messages that wait for a retry, if they fill the prefetch. `is_full` says that it has been full since
+    /// the last poll.
+    fn crowding(&self, is_full: bool) -> Option<String> {
+        let queue = &self.config.queue;
+        if self.ack_context.window.take_was_crowded() {
+            let fix = match self.ack_context.requeuer.may_republish() {
+                true => "configure delay queues (`delays`)",
+                false => "give the queue x-overflow reject-publish, so that they can be republished to it",
+            };
+            return Some(format!(
+                "so many messages of {queue:?} wait for their retry that they block the others: {fix}, or set a \
+                 larger prefetch"
+            ));
+        }
+        (is_full && self.is_blocked_by_retries()).then(|| {
+            format!(
+                "messages of {queue:?} that wait behind a retry fill the prefetch, so all other keys wait too: fix the \
+                 failure, set a larger prefetch, or let failed messages wait in a durable store, which \
+                 `strict_partition_order` rules out"
+            )
+        })
+    }
+
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float")]
     fn report_lag(&self, undelayed: u64, delayed: Option<u64>) {
         let lag = undelayed + delayed.unwrap_or(0);
@@ -211,8 +243,8 @@ impl ConsumerState {
         let problem = (is_lasting && self.in_order && self.single_active() == Some(false)).then(|| {
             format!(
                 "the queue {queue:?} has several consumers, so its messages run out of order although this consumer is \
-                 ordered: run one replica and stop it before its replacement starts, or declare the queue with \
-                 `x-single-active-consumer`"
+                 ordered: stop the consumers that don't share this one's store, scope, address and order, or declare the \
+                 queue with `x-single-active-consumer`"
             )
         });
         self.health.issue(IssueKind::CompetingConsumers).set_degraded(problem);

@@ -35,6 +35,8 @@ struct WindowState {
     /// How many of the messages that the broker requeued after a consumer timeout are still unsettled. A quorum queue
     /// puts newly returned messages behind them, so resubscribing now would break the order.
     requeued: u16,
+    /// Whether ordered messages were waiting for a retry when the last channel ended.
+    was_blocked: bool,
     retries: WaitingRetries,
     /// The tags of the deliveries in flight that are close to the delivery limit.
     at_risk: BTreeSet<u64>,
@@ -62,6 +64,7 @@ impl PrefetchWindow {
             settled: 0,
             since: Instant::now(),
             requeued: 0,
+            was_blocked: false,
             retries: WaitingRetries::default(),
             at_risk: BTreeSet::new(),
         }))
@@ -96,12 +99,18 @@ impl PrefetchWindow {
         self.lock().timeout
     }
 
+    pub(crate) fn record_blocked(&self, was_blocked: bool) {
+        self.lock().was_blocked = was_blocked;
+    }
+
     /// Records that the consumer timeout expired, and returns the reduced prefetch count for the next channel.
     pub(crate) fn record_timeout(&self, timeout: Duration) -> u16 {
         let mut state = self.lock();
         state.timeout = timeout;
         state.requeued = state.requeued.max(state.current);
         state.current = match state.settled {
+            // The timeout would expire again, and a quorum queue puts a returned part of its backlog behind the rest.
+            _ if state.was_blocked => state.current,
             // No message was settled, so there is no rate to go by.
             0 => state.current.div_ceil(2),
             _ => state.sustainable_size().min(state.current),
@@ -152,5 +161,12 @@ mod tests {
         // Without a measured rate, the prefetch is halved.
         assert_eq!(window.record_timeout(SECOND * 10), 15);
         assert!(!window.widen());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn prefetch_stays_if_a_retry_has_caused_the_timeout() {
+        let window = PrefetchWindow::new(100, SECOND * 1800);
+        window.record_blocked(true);
+        assert_eq!(window.record_timeout(SECOND * 1800), 100);
     }
 }

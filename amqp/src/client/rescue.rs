@@ -7,13 +7,16 @@
 //! - `High`: the message is republished to the end of its queue. If that fails, it is backed up in the store. If that
 //!   fails too, it is moved to the dead-letter queue.
 //! - `Imminent`: the message is republished. If that fails, it is moved to the dead-letter queue.
+//!
+//! Republishing would break the order, so an ordered message is left to the worker if that can move it into the store.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::near_delivery_limit;
 use einmal::Delivery;
-use einmal::worker::{Ack, BackupId, Backups, HealthCell, Incoming, IssueKind};
+use einmal::worker::{Ack, BackupId, Backups, HealthCell, Incoming, IssueKind, Worker};
 use futures_util::future::OptionFuture;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -33,6 +36,7 @@ const BACKUP_DETAIL: &str = "backup of a message that its queue may drop at the 
                              message is settled, so redrive it if it stays";
 const COPY_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; a redrive runs it only if \
                            it has not run";
+const IN_STORE: &str = "among the store's dead letters";
 /// The maximum number of backup IDs to remember. It exceeds any prefetch, so a larger set would consist mostly of
 /// messages that other workers have settled.
 const MAX_REMEMBERED_BACKUPS: usize = 100_000;
@@ -47,6 +51,7 @@ pub(crate) struct Rescue {
     pub(crate) dead_letter_queue: Option<String>,
     /// `None` for a consumer without a worker.
     pub(crate) backups: Option<Backups>,
+    pub(crate) worker: Option<Arc<Worker>>,
     /// The unsettled messages that this process has backed up in the dead-letter queue, so that each is backed up
     /// only once.
     pub(crate) in_dead_letter_queue: Mutex<HashSet<BackupId>>,
@@ -83,6 +88,13 @@ impl Rescue {
         }
         if risk == Risk::None {
             return self.intake.push(incoming);
+        }
+        if risk >= Risk::High && matches!(early_backup, Some(Ok(()))) && incoming.ack.can_hand_over() {
+            let delivery = near_delivery_limit(delivery.clone());
+            if self.worker.as_ref().is_some_and(|worker| worker.stores_on_arrival(&delivery)) {
+                self.report(returned, Some(IN_STORE), &[]);
+                return self.intake.push(Incoming { delivery, ..incoming });
+            }
         }
         // If the backup failed and republishing has no drawback, republish now instead of waiting for a higher risk.
         let republish_is_free =
@@ -124,7 +136,7 @@ impl Rescue {
                 Err(error) => failures.push(format!("dead-lettering failed: {error}")),
             }
         }
-        let mut location = backup.is_ok().then_some("among the store's dead letters");
+        let mut location = backup.is_ok().then_some(IN_STORE);
         if risk == Risk::Possible && location.is_none() {
             match self.copy_to_dead_letter_queue(delivery).await {
                 Ok(()) => location = Some("in the dead-letter queue"),

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::{Reader, ReaderLease};
 use einmal::StoreError;
 use einmal::worker::IssueKind;
+use futures_util::future::OptionFuture;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Connection, Consumer};
@@ -17,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::channel::ConsumerState;
 use crate::client::channel_error::{ChannelError, PRIORITY_ARGUMENT};
 use crate::client::monitor::POLL_INTERVAL;
+use crate::client::takeover::Takeover;
 use crate::config::short_string;
 use crate::names;
 
@@ -89,6 +92,7 @@ impl ConsumerState {
         connection: &Connection,
         channel: &Channel,
         subscription: &Subscription,
+        lease: Option<&ReaderLease>,
         consumers: mpsc::UnboundedSender<Consumer>,
     ) -> ChannelError {
         let queue = self.config.queue();
@@ -96,15 +100,28 @@ impl ConsumerState {
         // The queue was inspected when the channel was opened, but may be replaced while it has no consumer.
         let mut is_inspected = true;
         let mut paused_since = None;
+        OptionFuture::from(lease.map(|lease| lease.wait_for(|_| true))).await;
+        let mut takeover = Takeover::default();
         loop {
             let outage = self.store_outage().await;
             paused_since = self.is_worker_paused().then(|| paused_since.unwrap_or_else(Instant::now));
+            let reader = lease.and_then(ReaderLease::reader);
+            let is_due = outage.is_none() && subscription.tag().is_none() && paused_since.is_none();
+            let may_subscribe = match (&reader, is_due) {
+                (Some(reader), true) => {
+                    match Box::pin(takeover.is_complete(self, connection, reader)).await {
+                        Ok(is_complete) => is_complete,
+                        Err(error) => return error.into(),
+                    }
+                }
+                _ => is_due,
+            };
             let step = match (&outage, subscription.tag()) {
                 _ if self.stopping.intake.is_cancelled() => Ok(()),
                 _ if self.must_return_deliveries(subscription, paused_since) => Err(ChannelError::Paused),
                 // Each consumer has its own prefetch, so this check limits how many messages repeated outages can
                 // accumulate.
-                (None, None) if subscription.has_capacity() && paused_since.is_none() => {
+                (None, None) if subscription.has_capacity() && may_subscribe => {
                     if !is_inspected && let Err(channel_error) = Box::pin(self.inspect(connection)).await {
                         return channel_error;
                     }
@@ -130,7 +147,14 @@ impl ConsumerState {
                         "not consuming {queue:?} while the store is unavailable: {error}"
                     ));
                 }
-                None => self.health.issue(IssueKind::AmqpConsumer).clear(),
+                None => match reader.filter(|_| !is_subscribed) {
+                    Some(Reader::Unknown(cause)) => {
+                        self.health.issue(IssueKind::AmqpConsumer).fail_readiness(format!(
+                            "not consuming {queue:?} until the store says which replica may: {cause}"
+                        ))
+                    }
+                    _ => self.health.issue(IssueKind::AmqpConsumer).clear(),
+                },
             }
             was_unavailable = outage.is_some();
             let interval = POLL_INTERVAL.min(self.ack_context.window.timeout() / 8).max(STORE_CHECK_INTERVAL);
@@ -139,7 +163,7 @@ impl ConsumerState {
     }
 
     /// Returns `false` if the queue must be consumed regardless of a pause.
-    fn is_worker_paused(&self) -> bool {
+    pub(crate) fn is_worker_paused(&self) -> bool {
         self.worker.as_ref().is_some_and(|worker| worker.is_paused())
             && self.subscription_rule() != SubscriptionRule::AlwaysConsume
     }
@@ -188,7 +212,7 @@ impl ConsumerState {
         if self.subscription_rule() != SubscriptionRule::MayCancel {
             return Ok(());
         }
-        if self.cancel_breaks_order() {
+        if self.must_return_before_cancel() {
             // Instead of cancelling, end the channel once it is idle. That also requeues, in order, any delivery that
             // is still on its way.
             return if subscription.unsettled() == 0 { Err(ChannelError::Paused) } else { Ok(()) };
@@ -196,6 +220,11 @@ impl ConsumerState {
         subscription.set_tag(None);
         metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(&self.config.queue)).set(0);
         Ok(self.broker.with_timeout(channel.basic_cancel(tag, BasicCancelOptions::default())).await?)
+    }
+
+    /// Returns whether another replica takes over as soon as this one has no consumer, or has neither that nor the lease.
+    pub(crate) fn must_return_before_cancel(&self) -> bool {
+        self.cancel_breaks_order() || self.reader_lease().is_some()
     }
 
     /// Returns whether a standby consumer could overtake the messages that this one holds.

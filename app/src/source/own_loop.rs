@@ -17,7 +17,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::{concurrency_in_default_order, own_loop_settings};
+use einmal::__private::{concurrency_in_default_order, own_loop_settings, sharing_missing_key};
 use einmal::worker::{Adapter, Chosen, Summary, Worker};
 use einmal::{Clock, Delivery, InvalidSetting, Position, Settings};
 use tokio::sync::watch;
@@ -40,7 +40,7 @@ const STOPPED: &str = "its service has stopped or was dropped: run the loop in `
 /// Runs a handler for the messages of your own consumer loop. Get it from [`Consumer::from_loop`]. It is cheap to clone.
 ///
 /// ```
-/// use einmal_app::{Consumer, Delivery, DurableRetries, Json, MemoryStore, Position, Processor, Service, handler};
+/// use einmal_app::{Consumer, Delivery, Json, MemoryStore, Position, Processor, Service, handler};
 ///
 /// async fn book(Json(payment): Json<serde_json::Value>) {
 ///     println!("booking {} cents", payment["cents"]);
@@ -59,7 +59,7 @@ const STOPPED: &str = "its service has stopped or was dropped: run the loop in `
 /// # async fn main() -> anyhow::Result<()> {
 /// # let store = MemoryStore::default();
 /// let (payments, ledger) = Consumer::from_loop("ledger");
-/// let payments = payments.id_at("/id").durable_retries(DurableRetries::default());
+/// let payments = payments.id_at("/id");
 /// let (_, running) = Service::builder(store).consume(payments, handler(book)).start().await?;
 /// # let shutdown = std::future::pending::<()>();
 /// let until_shutdown = async {
@@ -93,18 +93,17 @@ impl Consumer<CustomSource> {
     /// Creates a consumer of the messages that your own loop passes to the returned [`Processor`]. Add the consumer to
     /// a service, and [start](crate::Service::start) that before the loop.
     ///
-    /// Set [`durable_retries`](Self::durable_retries), so that a failing message waits in the store and the loop
-    /// continues. The later messages of its key follow it there, which costs one read of the store for each message
-    /// that has a key, unless the order is strict. As with Einmal's RabbitMQ consumer, a queue's message holds its
-    /// routing key only if you order by key, and [`order_by_key`](Self::order_by_key) ignores a routing key that is the
-    /// queue's name.
+    /// On a durable store, a failing message [waits there](Self::durable_retries), and the loop continues. The later
+    /// messages of its key follow it, which costs one read of the store for each message that has a key. A queue's
+    /// messages share one key, unless you call [`order_by_key`](Self::order_by_key), which ignores a routing key that is
+    /// the queue's name, or [`unordered`](Self::unordered).
     ///
-    /// Without durable retries, a failing message gets five attempts in place, and then becomes a dead letter in the
-    /// store. Three defaults are shorter than usual, because the whole loop waits for each message:
+    /// On other stores, and under a strict order, the loop waits for a failing message. Three defaults are therefore
+    /// shorter than usual:
     ///
     /// | setting | default | reason |
     /// |---|---|---|
-    /// | `time_limit` of the [policy](Self::policy) | 50 s | All attempts fit into Kafka's poll interval of 5 min. |
+    /// | `time_limit` of the [policy](Self::policy) | 50 s | Five attempts fit into Kafka's poll interval of 5 min. |
     /// | `max_open` of the [circuit breaker](Self::circuit_breaker) | 3 min | So does the wait of consecutive messages that fail quickly. Retries in the store turn this breaker off. |
     /// | `lease` of the policy | 10 s | On a shared store, the loop waits that long for the claim of a killed process. |
     ///
@@ -135,8 +134,7 @@ fn connect(scope: String) -> (Consumer<CustomSource>, Processor) {
             report.send_replace(result.as_ref().err().map(|error| format!("{error:#}")));
             result
         });
-    // This is the default of a loop anyway, but the test harness can't tell a loop from another source.
-    (consumer.durable_retries(None), processor)
+    (consumer, processor)
 }
 
 impl Processor {
@@ -146,8 +144,8 @@ impl Processor {
     /// With [durable retries](Consumer::durable_retries), it also returns when the message waits in the store, because
     /// it or an earlier message of its key has failed. `Ok` can then precede the handler's success.
     ///
-    /// The call waits through a pause and through an outage of the store. Without durable retries, or while their queue
-    /// is full, it also waits for an [unavailable](crate::ResultExt::unavailable) dependency. If that outlasts Kafka's
+    /// The call waits through a pause and through an outage of the store. If a failed message can't move into the store,
+    /// it also waits for its retries. If that outlasts Kafka's
     /// `max.poll.interval.ms` or RabbitMQ's `consumer_timeout`, your client reports an error afterwards, and the
     /// redelivery is a duplicate.
     ///
@@ -164,7 +162,7 @@ impl Processor {
     /// If the future is dropped, a running attempt finishes and is recorded. Don't acknowledge the message. Run the
     /// loop in [`run_until`](crate::RunningService::run_until), which waits for that attempt before `main` returns.
     ///
-    /// With durable retries, the message moves into the store if that attempt fails, and is retried from there.
+    /// If that attempt fails, the message moves into the store if it can, and is retried from there.
     /// Otherwise, a queue's message gets no other attempt until you pass it again, or the broker redelivers it.
     ///
     /// A message with an offset is retained until it is finished, because committing a later offset would skip it. It
@@ -176,6 +174,7 @@ impl Processor {
     /// or 128 MiB are retained.
     pub fn process(&self, delivery: Delivery) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
         let position = delivery.position().clone();
+        let delivery = if position.partition().is_none() { sharing_missing_key(delivery) } else { delivery };
         self.clone().finish(self.calls.add(delivery), position)
     }
 

@@ -274,8 +274,8 @@ impl Consumer<RabbitMqQueue> {
         self.configure_client(|config| config.prefetch(messages))
     }
 
-    /// Handles messages in order if they have the same value in the header `name`. Across replicas, that also needs a
-    /// [single active consumer](Queues::single_active_consumer).
+    /// Handles messages in order if they have the same value in the header `name`. Messages without it share one
+    /// key. As with [`order_by_key`](Self::order_by_key), a dead letter holds its key, and one replica reads at a time.
     ///
     /// A batch has only one value, unless you call [`order_by_key`](Self::order_by_key) too.
     pub fn order_by_header(mut self, name: impl Into<String>) -> Self {

@@ -157,7 +157,7 @@ impl Message {
 
     /// Returns whether this is a broker's delivery that has had no chance yet to move into the store.
     pub(super) fn precedes_handover(&self, flow: &Flow) -> bool {
-        flow.retries.durable.is_some_and(|durable| !durable.waits_in_place)
+        flow.retries.waits_in_store()
             && self.queued.is_none()
             && !self.is_retried_by_caller
             && !self.was_deferred.load(Ordering::Relaxed)

@@ -151,7 +151,11 @@ impl JobIntake {
             flow.origins.observe(&Arrival { scope, position: &self.position, origin, id_has_source: false });
             for event in flow::admission::decode::events(flow, delivery).await.map_err(Unsettled::NoIdNow)? {
                 bytes += JobDecoder::write_size(&event);
-                self.missing_keys.observe(scope.as_str(), event.ordering_key().is_some());
+                self.missing_keys.observe(
+                    scope.as_str(),
+                    event.ordering_key().is_some(),
+                    /* shares_key */ false,
+                );
                 let mut message = Message::new(event).without_origin_tracking();
                 flow::identify(flow, Mode::Enforce, &mut message, Stop(&never, None)).await?;
                 let job = job(&message);

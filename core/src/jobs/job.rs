@@ -118,8 +118,8 @@ impl Job {
     /// An empty key means no order. The handler finds the key in [`Delivery::key`].
     ///
     /// Jobs from overlapping transactions have no defined order, so lock the entity's row before you enqueue. When a
-    /// job is cancelled or dead-lettered, its key continues. A redrive runs each key's dead letters in order, but
-    /// concurrently with its new jobs.
+    /// job is cancelled, its key continues. A dead letter [holds its key](crate::worker::DurableRetries::dead_letter_holds_key)
+    /// until it is redriven or archived.
     ///
     /// ```
     /// let job = einmal::jobs::Job::new("change-17", "premium").ordering_key("customer-42");

@@ -141,7 +141,7 @@ impl Adapter for Jobs {
         }
         chosen.settings = chosen.settings.clock(Arc::clone(&self.shared.store.clock));
         // A job has an ordering key only if the program has given it one.
-        chosen.settings.asks_for_order = true;
+        chosen.settings.retry_setup.asks_for_order = true;
         let worker =
             build(&self.shared.queue, chosen, |settings| settings.dead_letters(self.clone()), worker)?;
         if worker.store().is_different_store(&self.shared.local) {
@@ -172,7 +172,8 @@ pub(super) fn build(
         );
         return Err(InvalidSetting::new("order", problem));
     }
-    let settings = chosen.settings.mode(Mode::Enforce).for_jobs(name);
+    let mut settings = chosen.settings.mode(Mode::Enforce).for_jobs(name);
+    settings.retry_setup.may_lose_dead_letters |= !matches!(chosen.letters, Some(JobLetters::Store));
     let has_destination = matches!(chosen.letters, Some(JobLetters::To(_)));
     let settings = match chosen.letters {
         Some(JobLetters::Store) => store_dead_letters(settings),

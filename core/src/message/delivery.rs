@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::clock::Timestamp;
 use crate::message::delivery_id::DeliveryId;
 use crate::message::format::{Event, OriginalId, Part, View};
+use crate::message::marks::Marks;
 use crate::message::origin::Origin;
 use crate::message::{expiry, trace_context};
 
@@ -115,6 +116,7 @@ struct Parts {
     origin: Option<Origin>,
     attempt_hint: Option<u32>,
     redelivered: Option<bool>,
+    marks: Marks,
     sent_at: Option<Timestamp>,
     expires_at: Option<Timestamp>,
     original: Option<Arc<dyn Any + Send + Sync>>,
@@ -152,6 +154,7 @@ impl Delivery {
             position,
             origin: None,
             redelivered: None,
+            marks: Marks::default(),
             attempt_hint: None,
             sent_at: None,
             expires_at: None,
@@ -183,6 +186,14 @@ impl Delivery {
 
     pub(crate) fn origin(&self) -> Option<&Origin> {
         self.0.origin.as_ref()
+    }
+
+    pub(crate) fn marks(&self) -> Marks {
+        self.0.marks
+    }
+
+    pub(super) fn marks_mut(&mut self) -> &mut Marks {
+        &mut Arc::make_mut(&mut self.0).marks
     }
 
     /// Sets the broker's delivery count, starting at 1. It is only informational, because Einmal counts attempts

@@ -59,12 +59,6 @@ impl Operator {
         self.store.capabilities()
     }
 
-    /// Returns whether the store has the ordered queue that [durable retries](crate::worker::DurableRetries) need.
-    #[must_use]
-    pub fn has_ordered_queue(&self) -> bool {
-        self.store.queue().is_some_and(|queue| queue.in_order().is_some())
-    }
-
     /// Returns the size at which the store will level off, from the rates, retentions and limits that its services have
     /// recorded. It is `None` until they have stored new IDs for about half an hour, and on a store without a queue.
     ///

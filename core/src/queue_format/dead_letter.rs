@@ -129,19 +129,19 @@ impl StoredDeadLetter {
         Self { metadata, delivery: self.delivery.clone().with_headers(headers), failed_attempts: Vec::new() }
     }
 
-    /// Returns the entry of a broker's message that waits in the store. If it `holds_key`, its order hash is
-    /// [`key_order`].
+    /// Returns the entry of a broker's message that waits in the store. If it has a `held_key`, its order hash
+    /// is [`key_order`].
     pub(crate) fn waiting_entry(
         delivery: Delivery,
         key: &DedupKey,
         queue: &QueueName,
-        holds_key: bool,
+        held_key: Option<&[u8]>,
     ) -> Option<Entry> {
         let scope = key.scope().clone();
         let message_id = Some(key.id().clone());
         let metadata =
             Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None };
-        let ordering_key = ordering_key(&delivery).filter(|_| holds_key).map(Bytes::from);
+        let ordering_key = held_key.map(|key| ordering_key(delivery.position().source(), key).into());
         Self { metadata, delivery, failed_attempts: Vec::new() }.encode(queue, ordering_key)
     }
 
@@ -216,18 +216,18 @@ impl StoredDeadLetter {
 
 /// Returns the ordering key of a broker's message. It leaves out the partition, which changes when a topic grows. This is
 /// a stored format.
-fn ordering_key(delivery: &Delivery) -> Option<Vec<u8>> {
-    Some([delivery.position().source().as_bytes(), b"\0", delivery.ordering_key()?].concat())
+fn ordering_key(source: &str, key: &[u8]) -> Vec<u8> {
+    [source.as_bytes(), b"\0", key].concat()
 }
 
 /// Returns the order hash that the waiting messages of one record key share.
-pub(crate) fn key_order(delivery: &Delivery) -> Option<u64> {
-    ordering_key(delivery).map(|key| xxh3_64(&key))
+pub(crate) fn key_order(source: &str, key: &[u8]) -> u64 {
+    xxh3_64(&ordering_key(source, key))
 }
 
-/// Returns the [`key_order`] of the messages of `source` whose key is empty.
+/// Returns the [`key_order`] of the messages of `source` whose key is empty, or that share a missing key.
 pub(crate) fn empty_key_order(source: &str) -> u64 {
-    xxh3_64(&[source.as_bytes(), b"\0"].concat())
+    key_order(source, b"")
 }
 
 /// Returns the history that is stored next to a dead letter.

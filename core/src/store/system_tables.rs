@@ -124,6 +124,11 @@ pub(crate) fn pause_queue(scope: &Scope) -> QueueName {
     prefixed(PAUSE_PREFIX, scope.as_str())
 }
 
+/// Returns the queue whose first shard is leased by the one reader of a broker's queue. It never has entries.
+pub(crate) fn reader_queue(scope: &Scope, source: &str) -> QueueName {
+    prefixed("einmal:readers:", &format!("{}:{:032x}", scope.as_str(), xxh3_128(source.as_bytes())))
+}
+
 pub(crate) fn release_queue(queue: &QueueName) -> QueueName {
     prefixed("einmal:releases:", queue.as_str())
 }

@@ -242,8 +242,7 @@ impl<A: Adapter> WorkerBuilder<A> {
     }
 
     /// Processes each partition or queue in order even if a message fails: it blocks all later messages until it
-    /// succeeds or is dead-lettered. [Durable retries](Self::durable_retries) are then off by default. If you turn them
-    /// on, a message waits in place until its deadline.
+    /// succeeds or is dead-lettered. On RabbitMQ and NATS, one replica reads at a time.
     pub fn strict_partition_order(mut self) -> Self {
         self.chosen.choices.set_order(OrderChoice::StrictPartition);
         self
@@ -252,10 +251,12 @@ impl<A: Adapter> WorkerBuilder<A> {
     /// Processes the messages of each [ordering key](crate::Delivery::ordering_key) in order, and different keys
     /// concurrently.
     ///
-    /// Unlike with [`Lanes::Key`], messages without a key keep the adapter's default order, which on Kafka is that of
-    /// their partition. They hold no key while they wait in the store. An empty key counts as no key, and so does a
-    /// routing key or subject that only repeats the name of its queue or stream. Different keys also share
-    /// claims, batches and shared transactions, which makes this faster than `Lanes::Key`.
+    /// A dead letter [holds its key](DurableRetries::dead_letter_holds_key). On RabbitMQ and NATS, one replica reads at a
+    /// time, and messages without a key share one.
+    ///
+    /// Unlike with [`Lanes::Key`], a Kafka record without a key keeps the order of its partition. An empty key counts as
+    /// no key, and so does a routing key or subject that only repeats the name of its queue or stream. Different keys
+    /// also share claims, batches and shared transactions, which makes this faster than `Lanes::Key`.
     pub fn order_by_key(mut self) -> Self {
         self.chosen.choices.set_order(OrderChoice::ByKey);
         self
@@ -298,10 +299,9 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Sets the [`DurableRetries`], or turns them off with `None`. A second call must repeat the values of the first.
     ///
-    /// The store holds the only copy of each waiting message. So they are on by default only for jobs, and on a
-    /// durable store. On other stores, this call accepts the risk.
-    ///
-    /// With [`strict_partition_order`](Self::strict_partition_order) and on a FIFO queue, a message waits in place.
+    /// By default, a message waits in the store only if that is durable, and otherwise at its broker. This call makes it
+    /// wait in any store, which then holds its only copy. With [`strict_partition_order`](Self::strict_partition_order),
+    /// and from a FIFO queue on a shared store, it stays at its broker regardless.
     pub fn durable_retries(mut self, retries: impl Into<Option<DurableRetries>>) -> Self {
         self.chosen.choices.set_durable_retries(retries.into());
         self
@@ -327,7 +327,8 @@ impl<A: Adapter> WorkerBuilder<A> {
     }
 
     /// Sets the dead-letter destination. With `None`, a message that fails permanently stays unsettled, with its
-    /// dead letter pending.
+    /// dead letter pending. A consumer whose dead letters [hold their keys](DurableRetries::dead_letter_holds_key) stores
+    /// them in any case.
     pub fn dead_letters(mut self, destination: Option<A::Letters>) -> Self {
         self.chosen.letters = destination;
         self
@@ -481,17 +482,17 @@ impl WorkerParts {
         if let Some(rebuild) = rebuild {
             settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
         }
-        let ignored_key = settings.ignored_key.clone();
-        let asks_for_order = settings.asks_for_order || choices.orders_by_key();
+        settings.ignored_key.take_if(|_| !choices.orders_by_key());
+        settings.retry_setup.asks_for_order |= choices.orders_by_key();
         let report = WorkerReport::new(&settings, config);
         let flow = checked_flow(Arc::clone(&store), &*handler, settings)?;
-        let is_loop_with_retries = flow.is_own_loop && flow.retries.durable.is_some();
-        let order_rule = choices.order_rule(default_lanes, config.lanes, is_loop_with_retries, ignored_key);
+        let order_rule =
+            choices.order_rule(default_lanes, config.lanes, flow.is_own_loop, flow.ignored_key.clone());
         if flow.dead_letter_holds_key() && config.lanes == Lanes::None && !report.is_for_jobs() {
             let problem = "has no effect on unordered messages: call `order_by_key`, or remove it";
             return Err(InvalidSetting::new("dead_letter_holds_key", problem));
         }
-        report.log(&flow.retries, &*store);
+        report.log(&flow.retries);
         if choices.order.is_none() && config.lanes != default_lanes && !report.is_for_jobs() {
             tracing::warn!(
                 %scope,
@@ -505,6 +506,6 @@ impl WorkerParts {
                  there; run only one worker process, or use a shared store"
             );
         }
-        Worker::from_flow(flow, handler, config, order_rule, asks_for_order)
+        Worker::from_flow(flow, handler, config, order_rule)
     }
 }

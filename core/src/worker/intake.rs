@@ -149,8 +149,13 @@ impl<'a> Router<'a> {
         let delivery = &item.message.delivery;
         let lane = self.shared.order_rule.lane_id(self.lanes, delivery);
         // The order of its partition would hide a wrong pointer, until a message fails and others overtake it.
-        let lacks_field = delivery.is_ordered_by_field() && delivery.ordering_key().is_none();
-        self.missing_keys.observe(delivery.position().source(), lane.is_some() && !lacks_field);
+        let needs_key = delivery.is_ordered_by_field() || delivery.position().partition().is_none();
+        let has_order = lane.as_ref().is_some_and(|lane| lane.is_record_key() || !needs_key);
+        self.missing_keys.observe(
+            delivery.position().source(),
+            has_order,
+            delivery.marks().shares_missing_key,
+        );
         lane
     }
 }

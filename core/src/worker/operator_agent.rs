@@ -327,7 +327,7 @@ impl<'a> OperatorAgent<'a> {
                 biased;
                 ended = source.run(worker) => {
                     // The store has the only copy of a stored message. For a redrive, the next claim reports the error.
-                    if let Some(error) = ended.err().filter(|_| flow.retries.durable.is_some()) {
+                    if let Some(error) = ended.err().filter(|_| flow.retries.waits_in_store()) {
                         self.shared.fail(Unsettled::Store(error));
                     }
                     return;
@@ -340,8 +340,8 @@ impl<'a> OperatorAgent<'a> {
 
     async fn wake_retries(&self) {
         let flow = &self.shared.flow;
-        if flow.retries.durable.is_none() || !flow.mode.get().is_enforced() {
-            // A consumer can have stored messages from an earlier configuration.
+        if !flow.retries.waits_in_store() || !flow.mode.get().is_enforced() {
+            // A consumer can have stored messages from an earlier configuration, or from near a delivery limit.
             let has_stored =
                 |work: &PendingWork| self.redriven.is_some() && work.has_entries && !work.has_redrive;
             drop(self.pending.subscribe().wait_for(has_stored).await);

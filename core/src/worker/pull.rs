@@ -14,12 +14,14 @@
 //! - **Waits.** A requeue uses up one of the broker's deliveries. So a message waits in the process if it is ordered,
 //!   if the wait is within the policy's [`max_wait`](crate::Policy::max_wait), or if half of its deliveries are used.
 //! - **Delivery limits.** A message that the broker may stop delivering is backed up among the store's dead letters
-//!   until it is settled. See [`Subscription::max_deliveries`].
+//!   until it is settled. See [`Subscription::max_deliveries`]. With durable retries, it moves into a store that outlives
+//!   the worker instead of waiting in the process.
 //! - **Shutdown.** An open fetch may finish, and unfinished messages are requeued. Ordered ones go last, after all
 //!   handlers have ended and all acknowledgements are sent.
 
 // `fetch` receives as many messages as `demand` allows, and registers them in `held`. `source` passes them to the
 // worker and records its decisions there. `calls` sends what is due to the broker, and `rescue` writes the backups.
+// `takeover` precedes the fetches of an ordered worker.
 mod calls;
 mod client;
 mod collect;
@@ -30,6 +32,7 @@ mod held;
 mod lag;
 mod rescue;
 mod source;
+mod takeover;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -181,11 +184,18 @@ fn run(
         let fetching = spawn(&consumer, fetch::run(Arc::clone(&worker), Arc::clone(&consumer), sender));
         let rescuing = spawn(&consumer, rescue::run(Arc::clone(&consumer)));
         let calling = spawn(&consumer, calls::run(Arc::clone(&consumer)));
+        let leasing = Arc::clone(&consumer);
+        let leasing = spawn(&consumer, async move { takeover::maintain_lease(&leasing).await });
         let worked = spawn(&consumer, async move { worker.run(source, shutdown).await }).await;
         let fetched = fetching.await;
         consumer.drained.raise();
         rescuing.await.map_err(WorkerError::Panicked)?;
         calling.await.map_err(WorkerError::Panicked)?;
+        leasing.abort();
+        let _ = leasing.await;
+        if let Some((_, lease)) = consumer.lease.send_replace(None) {
+            lease.release().await;
+        }
         let summary = worked.map_err(WorkerError::Panicked)??;
         fetched.map_err(WorkerError::Panicked)??;
         Ok(summary)

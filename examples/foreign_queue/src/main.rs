@@ -2,11 +2,9 @@
 //!
 //! - The events have no message ID, so `order_id` and `version` form one.
 //! - The routing key does not name the order, so the field `order_id` is the ordering key.
-//! - `dead_letter_holds_key` makes an order wait for its dead letter. Fix the cause and run `einmal redrive`, or skip
-//!   the event with `einmal archive`. Other orders continue. An event without `order_id` or `version` holds nothing.
-//! - The queue has no single active consumer, so two processes would share an order's events. **Run one replica, and
-//!   stop it before its replacement starts**: on Kubernetes, set `strategy: {type: Recreate}`. Events wait in the queue
-//!   meanwhile. If a host dies, first wait until the broker lists no consumer.
+//! - An order waits for its dead letter. Fix the cause and run `einmal redrive`, or skip the event with `einmal archive`.
+//!   Other orders continue. An event without `order_id` or `version` holds nothing.
+//! - One replica reads the queue at a time, and the others stand by.
 //! - An event that was overtaken anyway is dead-lettered, so that you notice. Repair its order, and archive the event.
 //!
 //! Set `AMQP_URL`, `DATABASE_URL` and optionally `QUEUE`.
@@ -22,7 +20,7 @@
 
 use einmal_app::amqp::Queues;
 use einmal_app::postgres::reject_bad_data;
-use einmal_app::{DurableRetries, Failure, Json, RabbitMq, Service, handler, store};
+use einmal_app::{Failure, Json, RabbitMq, Service, handler, store};
 use sqlx::{PgPool, PgTransaction};
 
 const SCHEMA: &str = "
@@ -73,8 +71,7 @@ async fn main() -> anyhow::Result<()> {
         .declare_as(Queues::quorum().only_beside())
         // `order_id` alone would make an order's second event a conflict with its first.
         .id_from_fields(["/order_id", "/version"])
-        .order_by_field("/order_id")
-        .durable_retries(DurableRetries::default().dead_letter_holds_key(true));
+        .order_by_field("/order_id");
     // Without this, data that no retry can fix would be retried for 18 hours before it became a dead letter.
     let handler = handler(apply).classify(reject_bad_data(&["known_status"]));
     Service::builder(store::inbox(pool).await?).consume(events, handler).run().await

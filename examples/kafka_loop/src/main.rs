@@ -15,7 +15,7 @@
 use std::env;
 
 use anyhow::Result;
-use einmal_app::{Consumer, DurableRetries, Json, Processor, Service, handler, kafka, store};
+use einmal_app::{Consumer, Json, Processor, Service, handler, kafka, store};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{Consumer as _, StreamConsumer};
 use rdkafka::error::KafkaError;
@@ -44,7 +44,7 @@ async fn main() -> Result<()> {
     let schema = "CREATE TABLE IF NOT EXISTS public.bookings (payment text, account bigint, cents bigint)";
     sqlx::query(schema).execute(&pool).await?;
     let (payments, ledger) = Consumer::from_loop("bookings");
-    let payments = payments.id_at("/id").durable_retries(DurableRetries::default());
+    let payments = payments.id_at("/id");
     let service = Service::builder(store::inbox(pool).await?).consume(payments, handler(book));
     let (_, running) = service.start().await?;
     running.run_until(until_signal(consume(ledger))).await?

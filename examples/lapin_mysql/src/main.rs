@@ -15,7 +15,7 @@
 use std::env::var;
 
 use anyhow::Result;
-use einmal_app::{Consumer, DurableRetries, Json, Processor, Service, State, Steps, amqp, handler, store};
+use einmal_app::{Consumer, Json, Processor, Service, State, Steps, amqp, handler, store};
 use futures_util::TryStreamExt;
 use lapin::{Connection, ConnectionProperties, options::QueueDeclareOptions};
 use sqlx::{MySqlConnection, MySqlPool};
@@ -47,7 +47,7 @@ async fn main() -> Result<()> {
     sqlx::query(schema).execute(&pool).await?;
     einmal_app::step_table::create(&pool).await?;
     let (payments, ledger) = Consumer::from_loop("ledger");
-    let payments = payments.id_at("/id").durable_retries(DurableRetries::default());
+    let payments = payments.id_at("/id");
     // The directory must persist. Several replicas need a shared store instead.
     let service = Service::builder(store::sled("ledger-store").await?);
     let (_, running) = service.consume(payments, handler(handle).with_state(pool)).start().await?;

@@ -29,8 +29,8 @@ use std::time::Duration;
 use anyhow::Context;
 use einmal_app::format::{Decoded, Event, Format, Undecoded, async_trait};
 use einmal_app::{
-    CircuitBreaker, Delivery, Failure, FingerprintPolicy, Json, Kafka, RateLimit, Service, State, Step,
-    Steps, handler, store,
+    CircuitBreaker, Delivery, DurableRetries, Failure, FingerprintPolicy, Json, Kafka, RateLimit, Service,
+    State, Step, Steps, handler, store,
 };
 
 /// Skips the other types before they need an ID. With a `Router`, those without a `user_id` would be dead-lettered.
@@ -130,7 +130,9 @@ async fn main() -> anyhow::Result<()> {
         // The ID names the user, so a second sign-up event is a duplicate for eight days, whatever else it contains.
         .id_from_fields(["/type", "/user_id"])
         .fingerprint(FingerprintPolicy::Unchecked)
+        // The keys only let mails go out concurrently, so a dead letter must not hold the later events of its user.
         .order_by_key()
+        .durable_retries(DurableRetries::default().dead_letter_holds_key(false))
         // Both limits apply to each replica. If a rollout's fourth replica causes a 429, that mail is retried.
         .rate_limit(RateLimit::per_second(3))
         .concurrency(2)

@@ -35,8 +35,8 @@ use anyhow::Context as _;
 use einmal_app::extract::Prepared;
 use einmal_app::postgres::reject_bad_data;
 use einmal_app::{
-    Consumer, Context, Failure, Job, Jobs, Json, Kafka, Policy, ResultExt, Sender, Service, State, handler,
-    store,
+    Consumer, Context, DurableRetries, Failure, Job, Jobs, Json, Kafka, Policy, ResultExt, Sender, Service,
+    State, handler, store,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -179,6 +179,8 @@ async fn main() -> anyhow::Result<()> {
     // Keep this name: the waiting jobs belong to it.
     let transfers = Jobs::builder(store.clone(), "transfers").build()?;
     let payouts = Kafka::from_env()?.topic(variable("PAYOUTS_TOPIC")?).id_at("/id").order_by_key();
+    // The keys only let payouts run concurrently, so a refused one must not hold the later ones of its account.
+    let payouts = payouts.durable_retries(DurableRetries::default().dead_letter_holds_key(false));
     let on_payout =
         handler(debit).with_state(transfers.clone()).classify(reject_bad_data(&["positive_amount"]));
     let checks = Consumer::jobs(&transfers).policy(Policy::builder().max_age(MAX_PENDING).build()?);

@@ -8,6 +8,7 @@
 use std::cell::OnceCell;
 use std::time::Duration;
 
+use einmal::__private::sharing_missing_key;
 use einmal::Origin;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError as ClientError, RDKafkaErrorCode as Code};
@@ -17,6 +18,7 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use crate::client::context::{GroupContext, code};
 use crate::client::corrupt_batch::{PartitionPosition, describe_candidates};
+use crate::client::single_partitions::SinglePartitions;
 use crate::client::state::{RestartReason, SETTLE_POLL_INTERVAL, now};
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
@@ -46,6 +48,7 @@ pub(crate) struct Poller<'a> {
     /// The origin of the deliveries, set when the first message arrives. It names the cluster by its ID, which does
     /// not depend on the bootstrap list.
     origin: OnceCell<Origin>,
+    single_partitions: SinglePartitions,
 }
 
 /// The result of one poll.
@@ -61,7 +64,14 @@ enum Polled {
 impl<'a> Poller<'a> {
     pub(crate) fn new(consumer: &'a BaseConsumer<GroupContext>, is_static: bool) -> Self {
         let due = Duration::ZERO;
-        Self { consumer, is_static, next_maintenance: due, next_health_check: due, origin: OnceCell::new() }
+        Self {
+            consumer,
+            is_static,
+            next_maintenance: due,
+            next_health_check: due,
+            origin: OnceCell::new(),
+            single_partitions: SinglePartitions::default(),
+        }
     }
 
     /// Runs until the consumer is closed, the client fails permanently, or the client must be replaced.
@@ -227,9 +237,11 @@ impl<'a> Poller<'a> {
         let cluster =
             || self.consumer.client().fetch_cluster_id(Duration::ZERO).map(|id| format!("cluster {id}"));
         let origin = self.origin.get_or_init(|| Origin::new("Kafka topic", cluster())).clone();
-        let mut state = self.consumer.context().state();
         let name = message.topic();
         let number = message.partition();
+        let is_keyless = message.key().is_none_or(<[u8]>::is_empty);
+        let shares_key = is_keyless && number == 0 && self.single_partitions.contains(self.consumer, name);
+        let mut state = self.consumer.context().state();
         // The client can return a message of a partition that was just revoked. The message must not be processed.
         let Some(topic) = state.ledger.topic(name, number) else {
             metrics::counter!(names::UNOWNED).increment(1);
@@ -240,7 +252,8 @@ impl<'a> Poller<'a> {
             return Polled::Event;
         }
         state.client_health.observe_success();
-        state.ledger.receive(name, detach(topic, message).with_origin(origin), now());
+        let delivery = detach(topic, message).with_origin(origin);
+        state.ledger.receive(name, if shares_key { sharing_missing_key(delivery) } else { delivery }, now());
         match state.ledger.get(name, number) {
             Some(partition) if partition.is_paused() => Polled::Event,
             Some(partition)

@@ -110,6 +110,11 @@ impl Ledger {
         self.iter().map(|partition| (partition.tp.topic.to_string(), partition.tp.partition)).collect()
     }
 
+    /// Returns how many partitions of `topic` are assigned.
+    pub(crate) fn assigned_count(&self, topic: &str) -> usize {
+        self.partitions.get(topic).map_or(0, BTreeMap::len)
+    }
+
     /// Returns the shared topic name, if the partition is assigned.
     pub(crate) fn topic(&self, topic: &str, partition: i32) -> Option<Arc<str>> {
         let (name, partitions) = self.partitions.get_key_value(topic)?;

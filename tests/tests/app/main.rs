@@ -18,6 +18,7 @@ mod key_fairness;
 mod mistakes;
 mod operating;
 mod optional_calls;
+mod order;
 mod postgres;
 mod postgres_handlers;
 mod pull;

@@ -50,7 +50,7 @@ async fn until_committed(topic: &Topic, count: usize) {
     until_count("committed offsets", count, async || topic.committed().unwrap().iter().sum()).await;
 }
 
-async fn waiting(store: &impl DedupStore) -> usize {
+pub(crate) async fn waiting(store: &impl DedupStore) -> usize {
     let queues = store.queue().unwrap().look().await.unwrap();
     queues.iter().map(|counts| counts.waiting).sum::<u64>().try_into().unwrap()
 }

@@ -32,6 +32,7 @@ const UNCHECKED: &[(&str, &str)] = &[
     ("Services and consumers", "Service::shutdown_delay"),
     ("Services and consumers", "durable_retries"),
     ("Services and consumers", "circuit_breaker"),
+    ("Method of DurableRetries", "dead_letter_holds_key"),
     ("Method of DurableRetries", "limit"),
     ("RedisConfig", "placement"),
     ("NATS", "ack_wait"),
@@ -64,7 +65,7 @@ async fn defaults_on_the_page_of_questions_match_the_code() {
     let worker = worker_in_service().await.get("chosen");
     let expected = [
         vec![time(policy.time_limit()), worker.get("choices").time("drain"), kafka_config().time("drain")],
-        vec![time(RETRY_DEADLINE), Fields::of(&CircuitBreaker::default()).time("max_open")],
+        vec![time(RETRY_DEADLINE)],
         vec![time(policy.max_age())],
         vec![time(policy.rules().retention), route_in_service().time("retention")],
         vec![],
@@ -131,9 +132,7 @@ fn retries(page: &mut Page) {
         .row("on_expired", format!("{:?}", policy.on_expired()));
 
     let durable = Fields::of(&DurableRetries::default());
-    page.table("Method of DurableRetries")
-        .row("overtake", durable.switch("overtake"))
-        .row("dead_letter_holds_key", durable.switch("dead_letter_holds_key"));
+    page.table("Method of DurableRetries").row("overtake", durable.switch("overtake"));
 }
 
 fn kafka_config() -> Fields {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use einmal_app::api::{Api, ResponsePolicy};
-use einmal_app::{Context, DurableRetries, Kafka, Policy, RateLimit};
+use einmal_app::{Context, Kafka, Policy, RateLimit};
 
 use crate::{read, root};
 
@@ -16,9 +16,7 @@ fn lines(kafka: &Kafka, api: Api, context: &Context, launch_micros: u64) -> anyh
     let policy = policy.max_age(Duration::from_hours(72));
     let policy = policy.max_age(Duration::from_hours(30 * 24));
     let policy = policy.retention(Duration::from_hours(30 * 24));
-    let retries = DurableRetries::default();
-    let retries = retries.dead_letter_holds_key(true);
-    let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?).durable_retries(retries);
+    let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?);
     let consumer = consumer.order_by_key();
     let consumer = consumer.rate_limit(RateLimit::per_second(10));
     let api = api.configure(|layer| layer.retention(Duration::from_hours(30 * 24)).responses(ResponsePolicy::SuccessOnly));

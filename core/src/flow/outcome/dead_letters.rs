@@ -179,8 +179,7 @@ pub(in crate::flow) async fn publish_failed_operation(
             () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
         }
     }
-    lease.holds_key =
-        flow.dead_letter_holds_key() && delivery.ordering_key().is_some() && reason.may_hold_key();
+    lease.holds_key = flow.dead_letter_holds_key() && flow.has_own_key(delivery) && reason.may_hold_key();
     // The confirmation must reach the store even if this write fails. Otherwise, during a store outage, the
     // dead letter would be published again each time the lease expires.
     lease.unstored_transition = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));

@@ -10,7 +10,8 @@ pub(crate) mod schedule;
 
 use crate::outbox::Bound;
 
-/// Moves a message that must wait into the store, so that it delays only the later messages of its own key.
+/// Moves a message that must wait into the store, so that it delays only the later messages of its own key. By default,
+/// it stays at its broker instead if the store is not durable, and follows the same delays without the early retries.
 ///
 /// The delays grow from about a second to ten minutes, or to an hour when thousands of keys fail. For 15 minutes after
 /// a key has begun to fail, a worker also starts one retry early whenever none with its error has started for ten
@@ -52,9 +53,12 @@ impl DurableRetries {
     /// Makes a dead letter hold the later messages of its key until its redrive has succeeded, or it is archived or
     /// discarded. The key continues about two seconds later, or 50 ms for each held key if that is longer.
     ///
-    /// Such dead letters always go to the store, and their IDs stay marked as failed for ten years. A conflicting
-    /// duplicate, an expired message, and one that an operator has skipped hold no key. Without `order_by_key`, the
-    /// messages that a batch handler has already run can't be held.
+    /// This is on by default if the program asks for order and its messages wait in the store. It asks with
+    /// `order_by_key`, `order_by_field`, `order_by_header`, or the ordering key of a job or a webhook.
+    ///
+    /// Such dead letters always go to the store, and their IDs stay marked as failed for ten years. A message without
+    /// a key, a conflicting duplicate, an expired message, and one that an operator has skipped hold no key. Without
+    /// `order_by_key`, the messages that a batch handler has already run can't be held.
     pub const fn dead_letter_holds_key(mut self, holds: bool) -> Self {
         self.dead_letter_holds_key = Some(holds);
         self

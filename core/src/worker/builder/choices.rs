@@ -171,14 +171,14 @@ impl Choices {
         &self,
         default: Lanes,
         lanes: Lanes,
-        is_loop_with_retries: bool,
+        is_own_loop: bool,
         ignored_key: Option<Arc<str>>,
     ) -> OrderRule {
         match self.order {
-            Some(OrderChoice::ByKey) if is_loop_with_retries => OrderRule::LoopByKey,
+            Some(OrderChoice::ByKey) if is_own_loop => OrderRule::LoopByKey,
             Some(OrderChoice::ByKey) if default == Lanes::Partition => OrderRule::KeyOrPartition,
             Some(OrderChoice::ByKey) => OrderRule::KeyOrUnordered { ignored_key },
-            None if lanes == Lanes::Partition && is_loop_with_retries => OrderRule::LoopByDefault,
+            None if lanes == Lanes::Partition && is_own_loop => OrderRule::LoopByDefault,
             None if lanes == Lanes::Partition && default == Lanes::Partition => OrderRule::PartitionByDefault,
             _ => OrderRule::Lanes,
         }

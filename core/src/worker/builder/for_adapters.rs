@@ -1,8 +1,6 @@
-//! The resolved retries of a worker, as an adapter needs them for the checks of its broker.
+//! A worker's retries, as an adapter needs them for the limits of its broker.
 
-use std::time::Duration;
-
-use crate::flow::outcome::retries::resolve::UNLIMITED;
+use crate::message::delivery::Delivery;
 use crate::policy::Policy;
 use crate::worker::Worker;
 
@@ -13,14 +11,21 @@ impl Worker {
     #[must_use]
     pub fn policy_at_broker(&self) -> Policy {
         let flow = self.flow();
-        let hands_over = flow.retries.durable.is_some_and(|durable| !durable.waits_in_place);
-        if hands_over { flow.policy.with_one_attempt() } else { flow.policy }
+        if flow.retries.waits_in_store() { flow.policy.with_one_attempt() } else { flow.policy }
     }
 
-    /// Returns how long a message is retried, unless `max_attempts` determines that.
+    /// Returns whether `delivery`, which is [near its limit](crate::__private::near_delivery_limit), would move into the
+    /// store to keep its order.
     #[must_use]
-    pub fn retry_period(&self) -> Option<Duration> {
-        let limits = self.flow().retries.limits();
-        (limits.max_attempts == UNLIMITED).then_some(limits.deadline)
+    pub fn stores_on_arrival(&self, delivery: &Delivery) -> bool {
+        let handovers = self.shared.handover.as_ref().filter(|_| self.flow().mode.get().is_enforced());
+        handovers.is_some_and(|handovers| handovers.stores_on_arrival(delivery))
+    }
+
+    /// Returns whether any delivery waits in the worker for a retry or a duplicate.
+    #[must_use]
+    pub fn has_waiting_deliveries(&self) -> bool {
+        let (_, _, waiting) = self.shared.budget.usage();
+        waiting > 0
     }
 }

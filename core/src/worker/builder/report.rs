@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use crate::flow::admission::control::RateLimit;
 use crate::flow::outcome::retries::plan;
-use crate::flow::outcome::retries::resolve::{Obstacle, RetrySettings, UNLIMITED};
+use crate::flow::outcome::retries::resolve::{RetrySettings, UNLIMITED};
 use crate::policy::OnLate;
 use crate::settings::Settings;
-use crate::store::DedupStore;
 use crate::worker::{Lanes, Limits, WorkerConfig};
 
 /// Retries that end sooner than this do not outlast an ordinary outage.
@@ -47,8 +46,7 @@ impl WorkerReport {
         self.settings.job_queue.is_some()
     }
 
-    pub(super) fn log(&self, retries: &RetrySettings, store: &dyn DedupStore) {
-        self.warn_of_store(retries, store);
+    pub(super) fn log(&self, retries: &RetrySettings) {
         self.warn_of_unused();
         self.warn_of_short_retries(retries);
         let Self { settings, config } = self;
@@ -64,6 +62,7 @@ impl WorkerReport {
             rate_limit = settings.control.rate.map_or_else(|| "off".to_owned(), RateLimit::describe),
             circuit_breaker = retries.breaker.is_some(),
             durable_retries = retries.durable.is_some(),
+            retries_wait_in = if retries.waits_in_store() || self.is_for_jobs() { "store" } else { "broker" },
             max_age = (limits.deadline != Duration::MAX).then(|| display(in_largest_unit(limits.deadline))),
             retention = %in_largest_unit(rules.retention),
             time_limit = %in_largest_unit(policy.time_limit()),
@@ -74,41 +73,6 @@ impl WorkerReport {
             drain = %in_largest_unit(config.drain),
             "effective settings"
         );
-    }
-
-    fn warn_of_store(&self, retries: &RetrySettings, store: &dyn DedupStore) {
-        let scope = self.settings.scope.as_ref().map(tracing::field::display);
-        let name = store.capabilities().name;
-        match retries.obstacle {
-            Some(Obstacle::NoOrderedQueue) => {
-                tracing::info!(
-                    scope,
-                    store = name,
-                    "durable retries are off, because the store has no ordered queue"
-                );
-            }
-            Some(Obstacle::VolatileStore) => tracing::warn!(
-                scope,
-                store = name,
-                "durable retries are off, so a failing message can delay others, and with the default settings an \
-                 outage of more than about five minutes dead-letters good messages. They are off because the store \
-                 would hold the only copy of a waiting message, and may lose it in a restart; set \
-                 `durable_retries(DurableRetries::default())` to accept that risk, or `durable_retries(None)` to \
-                 silence this warning"
-            ),
-            None => {}
-        }
-        let hands_over =
-            !self.is_for_jobs() && retries.durable.is_some_and(|durable| !durable.waits_in_place);
-        let disk = store.local_state().and_then(|local| local.disk());
-        if hands_over && disk.is_some_and(|disk| disk.is_volatile) {
-            tracing::warn!(
-                scope,
-                "the store holds the only copy of each message that waits for a retry, but is in memory or on an \
-                 overlay file system, so replacing the container or restarting the device can lose those messages: move the \
-                 store to a persistent volume, or set `durable_retries(None)`"
-            );
-        }
     }
 
     /// These are no errors, because one policy or variable often serves several workers.

@@ -181,9 +181,9 @@ fn empty_key_advice(retries: &Retries) -> Option<String> {
         is_old(Some(retries.oldest_blocked.as_secs_f64())) || is_old(retries.counts.ready_oldest_seconds);
     let source = retries.empty_key_source.as_ref().filter(|_| is_due)?;
     Some(format!(
-        "the empty key of {source:?} holds messages of all partitions: under `order_by_key()`, an empty key counts as \
-         no key for new messages, and the stored ones run when their first has succeeded or is dead-lettered; if that \
-         one keeps failing and no key of this queue needs its order, run `einmal queue release {}`",
+        "the messages of {source:?} that have no key, or an empty one, wait behind each other: give them keys, so that \
+         a failing one delays only its own; if it keeps failing and no key of this queue needs its order, run \
+         `einmal queue release {}`",
         shell_word(&retries.counts.queue)
     ))
 }

@@ -23,7 +23,8 @@ pub enum Lanes {
     #[default]
     Partition,
     /// One lane for each [ordering key](Delivery::ordering_key), which is usually the record key. Messages without a key
-    /// are unordered, and an empty key is a key like any other. See also
+    /// are unordered, except on RabbitMQ, NATS and a Kafka topic with one partition, where they share a lane. An empty
+    /// key is a key like any other. See also
     /// [`order_by_key`](crate::worker::WorkerBuilder::order_by_key).
     Key,
     /// No ordering: all messages can run concurrently.
@@ -73,10 +74,10 @@ pub(in crate::worker) enum OrderRule {
     KeyOrPartition,
     /// `order_by_key` on a source that is unordered by default.
     KeyOrUnordered { ignored_key: Option<Arc<str>> },
-    /// `PartitionByDefault` in the user's own loop with durable retries. A queue's messages hold no key, as in the
-    /// RabbitMQ consumer, because they often share one routing key.
+    /// `PartitionByDefault` in the user's own loop. A queue's messages have no keys of their own, because the loop may
+    /// rely on the order of the whole queue.
     LoopByDefault,
-    /// `order_by_key` in such a loop: `KeyOrPartition` for a log, and `KeyOrUnordered` for a queue, whose name is no key.
+    /// `order_by_key` in such a loop: like `KeyOrPartition`, but a queue's name is no key.
     LoopByKey,
 }
 
@@ -89,11 +90,17 @@ impl OrderRule {
         matches!(self, Self::PartitionByDefault | Self::LoopByDefault)
     }
 
-    /// Returns the key by which `delivery` is ordered, and which it holds while it waits.
+    /// Returns the key by which `delivery` is ordered.
     pub(in crate::worker) fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a Bytes> {
         let is_usable =
             |key: &&Bytes| delivery.is_ordered_by_field() || self.orders_by(key, delivery.position());
         delivery.ordering_key().filter(is_usable)
+    }
+
+    /// Returns the key that `delivery` holds while it waits. A missing key that is shared is the empty one.
+    pub(in crate::worker) fn held_key<'a>(&self, delivery: &'a Delivery) -> Option<&'a [u8]> {
+        let shared = delivery.marks().shares_missing_key.then_some(&b""[..]);
+        self.key(delivery).map(AsRef::as_ref).or(shared)
     }
 
     /// Returns whether `key` orders the delivery at `position`.
@@ -111,12 +118,8 @@ impl OrderRule {
     }
 
     /// Returns whether a delivery without a key stays in the order of its partition, instead of being unordered.
-    fn falls_back_to_partition(&self, position: &Position) -> bool {
-        match self {
-            Self::KeyOrPartition => true,
-            Self::LoopByKey => position.partition().is_some(),
-            _ => false,
-        }
+    fn falls_back_to_partition(&self, delivery: &Delivery) -> bool {
+        matches!(self, Self::KeyOrPartition | Self::LoopByKey) || delivery.marks().shares_missing_key
     }
 
     /// Returns the lane of `delivery`, or `None` if it is unordered.
@@ -124,7 +127,7 @@ impl OrderRule {
         let position = delivery.position();
         let key = match lanes {
             Lanes::Partition => None,
-            Lanes::Key if self.falls_back_to_partition(position) => self.key(delivery),
+            Lanes::Key if self.falls_back_to_partition(delivery) => self.key(delivery),
             Lanes::Key => Some(self.key(delivery)?),
             Lanes::None => return None,
         };

@@ -195,6 +195,10 @@ pub struct Subscription {
     pub reports_discards: bool,
     /// The results of the adapter's checks, which are logged once. A [failed](Severity::Failed) check stops the worker.
     pub findings: Vec<Finding>,
+    /// Identifies the queue and its broker, if that broker lets new messages pass unacknowledged ones of their key. An
+    /// ordered worker then is the only reader, and waits for the unacknowledged messages of its predecessor.
+    #[doc(hidden)]
+    pub sequence_of: Option<String>,
 }
 
 impl Subscription {
@@ -212,6 +216,7 @@ impl Subscription {
             lag_interval: Duration::from_secs(5),
             reports_discards: false,
             findings: Vec::new(),
+            sequence_of: None,
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::OptionFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -16,9 +17,11 @@ use super::demand::Demand;
 use super::discards::Reporter;
 use super::lag;
 use super::source::{Consumer, Sender};
+use super::takeover::{self, Takeover};
 use crate::check::log_finding;
 use crate::clock::{jittered, timeout};
 use crate::health::IssueKind;
+use crate::worker::reader_lease::{Reader, ReaderLease};
 use crate::worker::{Lanes, Worker};
 
 /// How often a worker without capacity checks for changes that don't wake it, such as a message that begins to wait.
@@ -46,6 +49,7 @@ pub(super) async fn run(
         sender: &sender,
         demand: Demand::default(),
         failures: 0,
+        takeover: Takeover::default(),
     };
     let result = tokio::select! {
         biased;
@@ -79,6 +83,7 @@ struct Fetcher<'a> {
     demand: Demand,
     /// The number of failures since the last successful fetch.
     failures: u32,
+    takeover: Takeover,
 }
 
 impl Fetcher<'_> {
@@ -88,11 +93,12 @@ impl Fetcher<'_> {
         let closing = consumer.shared.closing.token();
         consumer.set_consuming(false);
         let mut discards = Reporter::new(consumer);
+        let mut failing_since = None;
         while let Some(subscribed) = closing.run_until_cancelled(self.subscribe(&mut discards)).await {
             let result = match subscribed {
                 Ok(subscription) => tokio::select! {
                     biased;
-                    result = self.consume(&subscription) => result,
+                    result = self.read(&subscription) => result,
                     never = lag::monitor(consumer, subscription.lag_interval) => match never {},
                     never = discards.monitor(&subscription) => match never {},
                 },
@@ -102,7 +108,15 @@ impl Fetcher<'_> {
                 Err(error) if error.kind() != PullErrorKind::Fatal => error,
                 result => return result,
             };
+            failing_since = failing_since.filter(|_| self.failures > 0).or(Some(consumer.now()));
             self.failures = self.failures.saturating_add(1);
+            // Its receipts have expired, and another replica may be able to reach the broker.
+            let deadline = consumer.held().subscription.deadline;
+            if failing_since.is_some_and(|since| consumer.now().saturating_sub(since) > deadline)
+                && consumer.lease.send_replace(None).is_some()
+            {
+                self.give_up();
+            }
             if self.failures.is_power_of_two() {
                 tracing::warn!(%queue, %error, failures = self.failures, "the queue can't be consumed; retrying");
             }
@@ -155,19 +169,57 @@ impl Fetcher<'_> {
         }
     }
 
-    /// Fetches until the worker shuts down or a fetch fails, and then waits for the open fetches.
-    async fn consume(&mut self, subscription: &Subscription) -> Result<(), PullError> {
+    fn give_up(&mut self) {
+        self.sender.give_up();
+        self.takeover = Takeover::default();
+    }
+
+    /// Consumes until the worker shuts down or a fetch fails. An ordered worker does so only while it is the reader.
+    async fn read(&mut self, subscription: &Subscription) -> Result<(), PullError> {
         let consumer = self.consumer;
-        let closing = &consumer.shared.closing;
-        let pause = &consumer.shared.flow.pause;
+        let closing = consumer.shared.closing.token();
         if subscription.max_deliveries.is_some()
-            && closing.token().run_until_cancelled(self.wait_for_store()).await.is_none()
+            && closing.run_until_cancelled(self.wait_for_store()).await.is_none()
         {
             return Ok(());
         }
-        if self.failures == 0 {
-            self.report_consuming();
+        let source = takeover::ordered_source(consumer, subscription);
+        let lease = source.and_then(|source| takeover::lease_on(self.worker, consumer, source));
+        while !closing.is_cancelled() {
+            if let Some(lease) = lease.as_ref().filter(|lease| !lease.is_held()) {
+                self.give_up();
+                *consumer.empty_since() = None;
+                if closing.run_until_cancelled(takeover::stand_by(consumer, lease)).await.is_none() {
+                    break;
+                }
+                self.failures = 0;
+            }
+            if self.failures == 0 {
+                self.report_consuming();
+            }
+            if source.is_some() && consumer.shared.flow.mode.get().is_enforced() {
+                let is_lost = async { OptionFuture::from(lease.as_deref().map(lost)).await };
+                tokio::select! {
+                    biased;
+                    Some(()) = is_lost => continue,
+                    result = self.takeover.run(consumer, self.sender, subscription) => result?,
+                }
+            }
+            self.consume(subscription, lease.as_deref()).await?;
         }
+        Ok(())
+    }
+
+    /// Fetches until the worker shuts down, a fetch fails or the lease is lost, and then waits for the open fetches.
+    async fn consume(
+        &mut self,
+        subscription: &Subscription,
+        lease: Option<&ReaderLease>,
+    ) -> Result<(), PullError> {
+        let consumer = self.consumer;
+        let closing = &consumer.shared.closing;
+        let pause = &consumer.shared.flow.pause;
+        let is_reader = || lease.is_none_or(ReaderLease::is_held);
         // A shutdown waits for the long poll, so it must fit into the drain period. SQS waits for whole seconds.
         let idle_wait = Duration::from_secs(consumer.config.drain.as_secs()).max(SHORT_WAIT);
         let max_fetches =
@@ -177,7 +229,7 @@ impl Fetcher<'_> {
         let mut requested = 0;
         let mut concurrency = 1;
         let mut result = Ok(());
-        while result.is_ok() && !closing.is_raised() {
+        while result.is_ok() && !closing.is_raised() && is_reader() {
             if pause.is_paused() {
                 std::mem::replace(&mut stop, closing.token().child_token()).cancel();
             }
@@ -224,6 +276,10 @@ impl Fetcher<'_> {
     }
 }
 
+async fn lost(lease: &ReaderLease) {
+    lease.wait_for(|reader| !matches!(reader, Reader::This | Reader::Any)).await;
+}
+
 /// Fetches up to `max` messages, passes them to the worker, and returns their number.
 ///
 /// An ordered worker continues until the broker has no more redeliveries, because earlier messages may be among them.
@@ -263,7 +319,7 @@ async fn fetch(
 }
 
 /// Makes one call, and returns its messages with the time at which their deadlines began.
-async fn request(
+pub(super) async fn request(
     consumer: &Consumer,
     max: usize,
     wait: Duration,

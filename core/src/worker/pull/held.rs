@@ -149,6 +149,11 @@ impl Held {
         }
     }
 
+    /// Returns the number of messages that are held and will not be requeued.
+    pub(super) fn kept_count(&self) -> usize {
+        self.messages.len().saturating_sub(self.requeues.len())
+    }
+
     pub(super) fn unsent_acks(&self) -> usize {
         self.acks.len() + self.failed_acks.len()
     }
@@ -217,6 +222,13 @@ impl Held {
 
     pub(super) fn requeue_dropped(&mut self) {
         self.requeues.extend(self.dropped.drain(..).map(|number| (number, Duration::ZERO)));
+    }
+
+    /// Requeues every message while calls are still being sent. The worker must not start any of them afterwards.
+    pub(super) fn give_up(&mut self) {
+        for number in self.messages.keys() {
+            self.requeues.entry(*number).or_default();
+        }
     }
 
     pub(super) fn requeue_all(&mut self) {

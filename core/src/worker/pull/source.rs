@@ -4,14 +4,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
-use super::client::{PullClient, PullError, PullErrorKind, Pulled};
+use super::client::{PullClient, PullError, PullErrorKind, Pulled, Subscription};
 use super::held::Held;
 use super::rescue::Rescue;
 use crate::cancellation::Signal;
 use crate::clock::Clock;
+use crate::message::marks::near_delivery_limit;
 use crate::names;
+use crate::worker::reader_lease::ReaderLease;
 use crate::worker::{Ack, Assignment, ClaimWatch, Incoming, Lanes, Shared, Source, Worker, WorkerConfig};
 
 pub(super) struct Consumer {
@@ -29,6 +31,9 @@ pub(super) struct Consumer {
     pub(super) started: Signal,
     /// Raised when the last fetch has ended, so that requeued messages don't come back to this worker.
     pub(super) fetches_ended: Signal,
+    /// The lease of an ordered worker, with the source that it is for. It outlasts the fetches, until the messages are
+    /// requeued.
+    pub(super) lease: watch::Sender<Option<(String, Arc<ReaderLease>)>>,
     /// Raised when the last handler has ended too.
     pub(super) drained: Signal,
 }
@@ -47,6 +52,7 @@ impl Consumer {
             call_due: Notify::new(),
             started: Signal::default(),
             fetches_ended: Signal::default(),
+            lease: watch::Sender::default(),
             drained: Signal::default(),
         }
     }
@@ -87,36 +93,60 @@ impl Consumer {
 pub(super) fn channel(consumer: &Arc<Consumer>) -> (Sender, PullSource) {
     let (sender, receiver) = mpsc::unbounded_channel();
     (
-        Sender { consumer: Arc::clone(consumer), assignment: Assignment::default(), sender },
+        Sender { consumer: Arc::clone(consumer), assignment: Mutex::default(), sender },
         PullSource { consumer: Arc::clone(consumer), receiver },
     )
 }
 
 pub(super) struct Sender {
     consumer: Arc<Consumer>,
-    assignment: Assignment,
+    assignment: Mutex<Assignment>,
     sender: mpsc::UnboundedSender<Incoming<PullAck>>,
 }
 
 /// Messages that are held, but not passed to the worker yet, each with its [sequence](Pulled::sequence).
 pub(super) type Arrived = Vec<(Option<u64>, Incoming<PullAck>)>;
 
+/// An unordered message uses a delivery for each long wait, and an ordered one only for each restart.
+fn is_near_limit(pulled: &Pulled, subscription: &Subscription, is_ordered: bool) -> bool {
+    let first = |max: u32| if is_ordered { max.saturating_sub(1).max(2) } else { max.div_ceil(2) };
+    pulled
+        .delivery
+        .attempt_hint()
+        .zip(subscription.max_deliveries)
+        .is_some_and(|(count, max)| count >= first(max))
+}
+
 impl Sender {
+    fn assignment(&self) -> MutexGuard<'_, Assignment> {
+        self.assignment.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns all messages to the broker. Later ones belong to a new assignment, which reloads the held keys.
+    pub(super) fn give_up(&self) {
+        std::mem::take(&mut *self.assignment()).closing.cancel();
+        self.consumer.held().give_up();
+        self.consumer.call_due.notify_one();
+    }
+
     /// Registers messages whose deadlines began at the time `at`, backs up those that need it, and returns the new ones.
     pub(super) async fn register(&self, messages: Vec<Pulled>, at: Duration) -> Arrived {
         let consumer = &self.consumer;
         let mut arrived = Vec::new();
         let mut needs_backup = false;
+        let assignment = self.assignment().clone();
         {
             let mut held = consumer.held();
             for pulled in messages {
                 let lane = consumer.shared.order_rule.lane_id(consumer.config.lanes, &pulled.delivery);
+                let is_near_limit = is_near_limit(&pulled, &held.subscription, lane.is_some());
                 let (number, is_new) = held.receive(&pulled, lane, at);
                 needs_backup |= consumer.rescue.receive(number, &pulled, &held.subscription);
                 if is_new {
                     let ack = PullAck { consumer: Arc::clone(consumer), number: Some(number) };
-                    let incoming =
-                        Incoming { delivery: pulled.delivery, assignment: self.assignment.clone(), ack };
+                    let delivery =
+                        if is_near_limit { near_delivery_limit(pulled.delivery) } else { pulled.delivery };
+                    let incoming = Incoming { delivery, assignment: assignment.clone(), ack };
                     arrived.push((pulled.sequence, incoming));
                 }
             }

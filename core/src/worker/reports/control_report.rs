@@ -37,7 +37,7 @@ pub(in crate::worker) fn update(shared: &Shared) -> bool {
             ),
         };
         let advice = match flow.retries.durable {
-            Some(retries) if retries.waits_in_place => {
+            Some(_) if !flow.retries.waits_in_store() => {
                 "without a breaker, a failing message delays only its own partition, queue or group"
             }
             Some(_) => "without a breaker, a failing message delays only its own key",

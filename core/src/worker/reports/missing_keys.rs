@@ -24,7 +24,8 @@ impl MissingKeys {
         Self { health: health.clone(), field, unordered }
     }
 
-    pub(crate) fn observe(&self, source: &str, is_ordered: bool) {
+    /// `shares_key` says that the messages of `source` without a key share one.
+    pub(crate) fn observe(&self, source: &str, is_ordered: bool, shares_key: bool) {
         let next = |count: u32| {
             (count != SATISFIED).then(|| if is_ordered { SATISFIED } else { SAMPLE.min(count + 1) })
         };
@@ -35,19 +36,20 @@ impl MissingKeys {
         if is_ordered {
             issue.clear();
         } else if earlier + 1 == SAMPLE {
-            issue.degrade(self.describe(source));
+            issue.degrade(self.describe(source, shares_key));
         }
     }
 
-    fn describe(&self, source: &str) -> String {
+    fn describe(&self, source: &str, shares_key: bool) -> String {
+        let consequence = if shares_key { "run one at a time" } else { "can run out of order" };
         match &self.field {
             Some(OrderField(pointer)) => format!(
                 "the consumer orders by the field {pointer:?}, but none of the first {SAMPLE} messages from {source:?} had \
-                 a string or number there, so they can run out of order: check the pointer of `order_by_field`"
+                 a string or number there, so they {consequence}: check the pointer of `order_by_field`"
             ),
             None => format!(
                 "the consumer orders by key, but none of the first {SAMPLE} messages from {source:?} had an ordering key, \
-                 so they run in any order: have the producer set a key, or order all messages with \
+                 so they {consequence}: have the producer set a key, or order all messages with \
                  `strict_partition_order()`. RabbitMQ's default exchange provides no key, so use `order_by_header` or \
                  `order_by_field` there"
             ),

@@ -4,8 +4,11 @@
 //! causes a redelivery. Its key is now *held*: the later messages of that key, its *followers*, move into the store
 //! without running. A message that can't be stored waits in place.
 //!
-//! An ordered worker without durable retries stores nothing, but respects the keys that an earlier deployment has left
-//! held: their followers wait in place.
+//! An ordered worker whose messages stay at the broker respects the keys that an earlier deployment has left held: their
+//! followers wait in place.
+//!
+//! An ordered message that arrives near its delivery limit moves into the store before it runs, because its broker can
+//! neither keep it for long nor take a copy in its place.
 //!
 //! A handover needs no epoch. Whatever a previous owner can still store is unsettled, so the new owner receives it too,
 //! and the message's record decides between them.
@@ -32,8 +35,9 @@ pub(in crate::worker) use self::dead_letter::hold_key;
 pub(in crate::worker) use self::followers::hand_over_followers;
 use self::held_keys::HeldKeys;
 pub(in crate::worker) use self::stored::release_claims_of_stored;
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::flow::outcome::retries::resolve::Storing;
 use crate::flow::{Flow, Order};
 use crate::message::delivery::Delivery;
 use crate::queue_format::{StoredDeadLetter, key_order};
@@ -61,7 +65,8 @@ pub(in crate::worker) struct Handovers {
     has_durable_retries: bool,
     holds_keys: bool,
     order_rule: OrderRule,
-    waits_in_place: bool,
+    storing: Storing,
+    is_strict: bool,
     /// Whether a [`lookup`] for each message replaces the load of all held keys for each assignment.
     looks_up_keys: bool,
     pub(in crate::worker) held: HeldKeys,
@@ -97,14 +102,14 @@ impl Handovers {
     pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes, order_rule: OrderRule) -> Option<Self> {
         let retries = flow.retries.durable;
         let holds_keys = lanes != Lanes::None && !retries.is_some_and(|retries| retries.overtake);
-        let is_needed = retries.is_some() || (holds_keys && ordered_queue(flow).is_ok());
-        let waits_in_place = retries.is_none_or(|retries| retries.waits_in_place);
+        let is_needed = (retries.is_some() || holds_keys) && ordered_queue(flow).is_ok();
         (is_needed && is_consumer_queue(&flow.queue)).then(|| Self {
             has_durable_retries: retries.is_some(),
             holds_keys,
             order_rule,
-            waits_in_place,
-            looks_up_keys: flow.is_own_loop && !waits_in_place,
+            storing: flow.retries.storing(),
+            is_strict: flow.retries.is_strict,
+            looks_up_keys: flow.is_own_loop && flow.retries.waits_in_store(),
             held: HeldKeys::default(),
             capacity: Capacity::new(flow, retries.and_then(|retries| retries.limit)),
             calls: Calls::default(),
@@ -118,16 +123,54 @@ impl Handovers {
 
     /// Returns the order hash of the key that `delivery` holds while it waits, if any.
     pub(in crate::worker) fn order(&self, delivery: &Delivery) -> Option<u64> {
-        self.holds_key(delivery).then(|| key_order(delivery))?
+        self.key(delivery).map(|key| key_order(delivery.position().source(), key))
     }
 
-    fn holds_key(&self, delivery: &Delivery) -> bool {
-        self.holds_keys && self.order_rule.key(delivery).is_some()
+    /// Under a strict order, all messages of a queue hold one key.
+    fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a [u8]> {
+        let key = self.order_rule.held_key(delivery).filter(|_| self.holds_keys)?;
+        Some(if self.holds_whole_queue(delivery) { b"" } else { key })
+    }
+
+    fn holds_whole_queue(&self, delivery: &Delivery) -> bool {
+        self.is_strict && delivery.marks().shares_missing_key
+    }
+
+    /// Returns whether an earlier message that `delivery` must follow may be waiting in the store.
+    fn is_held(&self, delivery: &Delivery) -> bool {
+        self.order(delivery).is_some_and(|order| self.held.contains(order))
+            || self.is_held_by_other_key(delivery)
+    }
+
+    /// Returns whether a deployment without the strict order has left the message's own key held.
+    fn is_held_by_other_key(&self, delivery: &Delivery) -> bool {
+        let key =
+            self.order_rule.key(delivery).filter(|key| self.holds_whole_queue(delivery) && !key.is_empty());
+        key.is_some_and(|key| self.held.contains(key_order(delivery.position().source(), key)))
+    }
+
+    /// Returns whether `delivery` moves into the store if it must wait.
+    fn stores(&self, delivery: &Delivery) -> bool {
+        let keeps_order =
+            || !self.is_strict || (self.holds_whole_queue(delivery) && !self.is_held_by_other_key(delivery));
+        match self.storing {
+            Storing::Always => true,
+            Storing::NearLimit => delivery.marks().is_near_limit && keeps_order(),
+            Storing::Never => false,
+        }
+    }
+
+    /// Returns whether `delivery` is ordered and near its limit, so that it moves into the store before it runs.
+    pub(in crate::worker) fn stores_on_arrival(&self, delivery: &Delivery) -> bool {
+        delivery.marks().is_near_limit
+            && self.key(delivery).is_some()
+            && self.stores(delivery)
+            && self.capacity.check().is_ok()
     }
 
     /// Returns the request that stores `item` as a follower.
     fn request(&self, item: &InFlight) -> Result<Handover, Obstacle> {
-        if self.waits_in_place && item.is_follower() {
+        if !self.stores(&item.message.delivery) && item.is_follower() {
             return Err(Obstacle::Unstorable(
                 "earlier messages of its key are still in the store; `einmal queue retries` lists them, and if a dead \
                  letter holds the key, run `einmal redrive` or `einmal archive`",
@@ -150,15 +193,19 @@ impl Handovers {
     fn request_within(&self, item: &InFlight, capacity: Option<&Capacity>) -> Result<Handover, Obstacle> {
         let flow = &item.shared.flow;
         let delivery = &item.message.delivery;
-        if self.waits_in_place {
-            return Err(Obstacle::Unstorable("its partition or group has a strict order"));
+        if !self.stores(delivery) {
+            return Err(Obstacle::Unstorable(if self.is_strict {
+                "its partition or queue has a strict order"
+            } else {
+                "it must stay at its broker, as it does if the store is not durable, with replies, and in a FIFO queue"
+            }));
         }
         let identity = item.message.identity().filter(|_| item.can_hand_over());
         let identity = identity.ok_or(Obstacle::Unstorable("its broker needs its result"))?;
         capacity.map_or(Ok(()), Capacity::check).map_err(Obstacle::Full)?;
         let encode = || {
             let stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
-            StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.holds_key(delivery))
+            StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.key(delivery))
         };
         let entry = (delivery.size() <= MAX_BYTES).then(encode).flatten();
         let entry = entry.filter(|entry| entry.body.len() <= MAX_BYTES);
@@ -225,7 +272,10 @@ pub(in crate::worker) async fn hand_over(
         return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
     }
     let cause = item.cause_of_wait(why, retry_after, Duration::ZERO);
-    if location::choose(item.origin(handovers.has_durable_retries), cause, order) != WaitLocation::Handover {
+    // An unordered message that stays at its broker blocks nothing, so it is no health issue.
+    let may_hand_over =
+        handovers.has_durable_retries && (shared.has_order || handovers.stores(&item.message.delivery));
+    if location::choose(item.origin(may_hand_over), cause, order) != WaitLocation::Handover {
         return Err(wait_reason);
     }
     let request = handovers.retry_request(item, retry_after);
@@ -260,7 +310,9 @@ impl InFlight {
     /// Returns whether a handover is likely to succeed.
     pub(in crate::worker) fn may_move_into_store(&self) -> bool {
         self.shared.handovers_for(self).is_some_and(|handovers| {
-            !handovers.waits_in_place && self.can_hand_over() && handovers.capacity.check().is_ok()
+            handovers.stores(&self.message.delivery)
+                && self.can_hand_over()
+                && handovers.capacity.check().is_ok()
         })
     }
 
@@ -291,6 +343,11 @@ impl InFlight {
             reason.map(|reason| self.shared.budget.hold(BlockCause::Handover).with_reason(reason));
         Disposition::Later { why, retry_after }
     }
+}
+
+/// A worker whose messages stay at the broker needs no privileges on the queue. Without them, it has stored nothing.
+fn means_nothing_stored(flow: &Flow, error: &StoreError) -> bool {
+    !flow.retries.waits_in_store() && error.kind() == StoreErrorKind::Misuse
 }
 
 fn ordered_queue(flow: &Flow) -> Result<&dyn InOrderQueue, StoreError> {

@@ -54,6 +54,8 @@ pub(crate) struct Broker {
     pub(crate) has_format: bool,
     pub(crate) has_expiry: bool,
     pub(crate) has_keyless: bool,
+    /// Whether some deliveries are near their limit, so that ordered ones move into the store before they run.
+    pub(crate) has_delivery_limit: bool,
     pub(crate) messages: Vec<Message>,
     pub(crate) partitions: [Partition; PARTITIONS],
 }
@@ -174,7 +176,10 @@ impl Broker {
     }
 
     fn deliver(&mut self, partition: usize, offset: usize) {
-        let delivery = self.read(partition, offset);
+        let mut delivery = self.read(partition, offset);
+        if self.has_delivery_limit && offset % 7 >= 5 {
+            delivery = einmal::__private::near_delivery_limit(delivery);
+        }
         if let Some(owner) = &mut self.partitions[partition].owner {
             owner.handles.push(owner.controller.push(delivery));
         }

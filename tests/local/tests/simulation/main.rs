@@ -37,6 +37,7 @@ mod format;
 mod inbox;
 mod jobs;
 mod lane_fairness;
+mod one_reader;
 mod partition_fairness;
 mod process;
 mod queue;

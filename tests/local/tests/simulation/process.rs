@@ -267,7 +267,7 @@ impl App {
             None => policy.max_attempts(3).backoff(Backoff { max: 4 * SECOND, ..Backoff::default() }),
         };
         let lanes = if scenario.orders_by_key { einmal::worker::Lanes::Partition } else { scenario.lanes };
-        let retries = einmal::worker::DurableRetries::default().dead_letter_holds_key(scenario.holds_keys());
+        let retries = einmal::worker::DurableRetries::default();
         let config = WorkerConfig { lanes, limits: scenario.limits, ..WorkerConfig::default() };
         let mut builder = scenario
             .controls

@@ -4,7 +4,7 @@
 //! - A message is dead-lettered only if it is rejected, or has reached its deadline and then snoozes or has had five tries.
 //! - While a bug lasts, all messages complete that are not behind it, and new messages of other keys are not delayed.
 //! - Once the bug is fixed, the rest completes without a redrive.
-//! - With `dead_letter_holds_key`, no message gets its outcome before an operator has archived the dead letters ahead of it,
+//! - With `order_by_key`, no message gets its outcome before an operator has archived the dead letters ahead of it,
 //!   unless they have expired.
 
 use std::sync::{Arc, PoisonError};

@@ -147,6 +147,7 @@ impl World {
             broker: Mutex::new(Broker {
                 has_format: scenario.has_format,
                 has_expiry: scenario.has_expiry,
+                has_delivery_limit: retries.is_some() && seed % 4 == 1,
                 has_keyless: scenario.orders_by_key,
                 ..Broker::default()
             }),

@@ -2,7 +2,7 @@
 //!
 //! The store knows only since when an entry is due, which includes the time in a backlog or behind its key. So if a first
 //! attempt fails after such a wait, the wait is stored as the outcome of an internal key, which expires by itself. A
-//! message that succeeds immediately, or that has no `max_age`, costs no call.
+//! message that succeeds immediately, or whose deadline includes the wait, costs no call.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ const MARGIN: Duration = Duration::from_secs(86_400);
 
 /// Returns whether the entry's deadline leaves out its wait.
 pub(in crate::flow) fn applies(flow: &Flow, entry: &QueuedEntry) -> bool {
-    !flow.retries.durable_limits.includes_time_behind
+    // A dead letter can hold its key for longer than any deadline.
+    (!flow.retries.durable_limits.includes_time_behind || entry.can_hold_key)
         && plan::is_durable(flow, Some(entry))
         && !entry.has_other_source
 }

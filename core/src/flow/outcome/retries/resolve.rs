@@ -27,6 +27,10 @@ pub(crate) struct RetryChoices {
     pub(crate) breaker: Option<Option<CircuitBreaker>>,
     /// Whether a failed message must block its whole partition.
     pub(crate) is_strict: bool,
+    /// Whether the program has asked for the order of each key, as opposed to an order that its source keeps unasked.
+    pub(crate) asks_for_order: bool,
+    /// Whether a dead letter may leave the store, or never reach it, without an operator's decision.
+    pub(crate) may_lose_dead_letters: bool,
 }
 
 /// What passes the messages to the handler.
@@ -40,7 +44,7 @@ pub(crate) enum Runner {
     Consumer,
     /// A consumer whose broker moves ordering keys between workers without notice.
     FifoConsumer,
-    /// A consumer that replies to requests, whose senders don't wait for hours.
+    /// A consumer that replies to requests, which stay at their broker until they have a result.
     ReplyingConsumer,
     OwnLoop,
     Jobs,
@@ -51,9 +55,9 @@ pub(crate) enum Runner {
 pub(crate) struct StoreSupport {
     pub(crate) name: &'static str,
     pub(crate) has_ordered_queue: bool,
-    pub(crate) is_durable: bool,
-    /// Whether it is durable and serves one process.
-    pub(crate) is_local: bool,
+    /// Whether every confirmed write survives a restart of the machine, and the replacement of a container.
+    pub(crate) is_persistent: bool,
+    pub(crate) is_shared: bool,
     /// Whether it is sled or fjall, which may be on a device where nobody can redrive a dead letter.
     pub(crate) is_embedded: bool,
 }
@@ -61,11 +65,12 @@ pub(crate) struct StoreSupport {
 impl StoreSupport {
     pub(crate) fn new(store: &dyn DedupStore) -> Self {
         let capabilities = store.capabilities();
+        let disk = store.local_state().and_then(|local| local.disk());
         Self {
             name: capabilities.name,
             has_ordered_queue: store.queue().is_some_and(|queue| queue.in_order().is_some()),
-            is_durable: capabilities.durable,
-            is_local: capabilities.durable && !capabilities.shared,
+            is_persistent: capabilities.durable && !disk.is_some_and(|disk| disk.is_volatile),
+            is_shared: capabilities.shared,
             is_embedded: store.local_state().is_some_and(|local| local.timeline().is_some()),
         }
     }
@@ -76,9 +81,10 @@ impl StoreSupport {
 pub(crate) struct RetrySettings {
     /// `Some` if durable retries are on.
     pub(crate) durable: Option<Durable>,
-    /// Why durable retries are off, if the store is the cause.
-    pub(crate) obstacle: Option<Obstacle>,
     pub(crate) breaker: Option<CircuitBreaker>,
+    /// Whether the program has asked for the order of each key, and has not given it up with `overtake`.
+    pub(crate) keeps_key_order: bool,
+    pub(crate) is_strict: bool,
     /// The limits of a message with durable retries. A message that is in the store already has them in any case.
     pub(crate) durable_limits: RetryLimits,
     /// The limits of any other message.
@@ -98,14 +104,16 @@ pub(crate) struct Durable {
     pub(crate) dead_letter_holds_key: bool,
     /// `None` leaves the limit to the store's size.
     pub(crate) limit: Option<Bound>,
-    /// Whether the broker's messages are never handed over, and only follow the schedule.
-    pub(crate) waits_in_place: bool,
+    pub(crate) storing: Storing,
 }
 
+/// When a broker's message that must wait moves into the store. Otherwise it stays at its broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Obstacle {
-    NoOrderedQueue,
-    VolatileStore,
+pub(crate) enum Storing {
+    Always,
+    /// Only if the broker may soon stop delivering it.
+    NearLimit,
+    Never,
 }
 
 /// When a failing message is dead-lettered.
@@ -115,7 +123,7 @@ pub(crate) struct RetryLimits {
     /// The age at which errors end. It is `Duration::MAX` if only the attempts end them.
     pub(crate) deadline: Duration,
     /// Whether that age includes the time that a message has spent behind others. The default deadline does, so that a
-    /// key whose messages all fail can't fill the store.
+    /// key whose messages all fail can't fill the store. This does not apply to a key that a dead letter can hold.
     pub(crate) includes_time_behind: bool,
     /// Whether a message waits for an unavailable dependency without a limit.
     pub(crate) outlasts_outages: bool,
@@ -126,6 +134,15 @@ impl RetrySettings {
     pub(crate) const fn limits(&self) -> RetryLimits {
         if self.durable.is_some() { self.durable_limits } else { self.plain_limits }
     }
+
+    pub(crate) fn storing(&self) -> Storing {
+        self.durable.map_or(Storing::Never, |durable| durable.storing)
+    }
+
+    /// Returns whether every message that must wait does so in the store, if it can.
+    pub(crate) fn waits_in_store(&self) -> bool {
+        self.storing() == Storing::Always
+    }
 }
 
 /// Resolves the settings, or refuses those that contradict each other or the store.
@@ -135,23 +152,16 @@ pub(crate) fn resolve(
     runner: Runner,
     store: &StoreSupport,
 ) -> Result<RetrySettings, InvalidSetting> {
-    // A local store has one process, so no other worker can get the later messages of a held key.
-    let must_wait_in_place = choices.is_strict || (runner == Runner::FifoConsumer && !store.is_local);
-    let (chosen, obstacle) = match choices.durable {
+    let durable = match choices.durable {
         Some(Some(_)) if !store.has_ordered_queue && runner != Runner::Harness => {
             let problem =
                 format!("needs a store with an ordered queue, which the {} store lacks", store.name);
             return Err(InvalidSetting::new("durable_retries", problem));
         }
-        Some(chosen) => (chosen, None),
-        None if choices.is_strict => (None, None),
-        None => default_retries(runner, store),
+        Some(chosen) => chosen,
+        None => (runner != Runner::Caller).then(DurableRetries::default),
     };
-    let mut durable =
-        chosen.map(|chosen| durable(chosen, choices.is_strict, must_wait_in_place)).transpose()?;
-    if let Some(durable) = durable.as_mut().filter(|_| runner == Runner::Harness) {
-        durable.dead_letter_holds_key = false;
-    }
+    let durable = durable.map(|chosen| resolve_durable(chosen, choices, runner, store)).transpose()?;
     let breaker = match runner {
         Runner::Caller | Runner::Harness => None,
         _ => choices.breaker.unwrap_or_else(|| default_breaker(runner, durable)),
@@ -159,8 +169,9 @@ pub(crate) fn resolve(
     let set = &policy.set;
     Ok(RetrySettings {
         durable,
-        obstacle,
         breaker,
+        keeps_key_order: choices.asks_for_order && !durable.is_some_and(|durable| durable.overtake),
+        is_strict: choices.is_strict,
         durable_limits: RetryLimits {
             max_attempts: set.max_attempts.unwrap_or(UNLIMITED),
             deadline: set.max_age.unwrap_or(RETRY_DEADLINE),
@@ -179,35 +190,45 @@ pub(crate) fn resolve(
     })
 }
 
-fn default_retries(runner: Runner, store: &StoreSupport) -> (Option<DurableRetries>, Option<Obstacle>) {
+fn storing(overtake: bool, choices: &RetryChoices, runner: Runner, store: &StoreSupport) -> Storing {
+    // The restarts that use up a message's deliveries would also empty a store that ends with its process or container.
+    let outlives_worker = store.is_persistent || store.is_shared;
+    let at_broker =
+        if store.has_ordered_queue && outlives_worker { Storing::NearLimit } else { Storing::Never };
     match runner {
-        Runner::Caller | Runner::ReplyingConsumer | Runner::OwnLoop => (None, None),
-        Runner::Harness => (Some(DurableRetries::default()), None),
-        _ if !store.has_ordered_queue => (None, Some(Obstacle::NoOrderedQueue)),
-        // Jobs are in the store anyway, and the messages of a FIFO queue stay at their broker.
-        Runner::Consumer if !store.is_durable => (None, Some(Obstacle::VolatileStore)),
-        Runner::Consumer | Runner::FifoConsumer | Runner::Jobs => (Some(DurableRetries::default()), None),
+        Runner::Jobs => Storing::Always,
+        // Another worker could get the later messages of a key, and would not know that it is held.
+        Runner::FifoConsumer if store.is_shared && !overtake => Storing::Never,
+        _ if choices.is_strict => at_broker,
+        _ if choices.durable.is_some() => Storing::Always,
+        Runner::ReplyingConsumer => at_broker,
+        _ if store.has_ordered_queue && store.is_persistent => Storing::Always,
+        _ => at_broker,
     }
 }
 
-fn durable(
+fn resolve_durable(
     chosen: DurableRetries,
-    is_strict: bool,
-    must_wait_in_place: bool,
+    choices: &RetryChoices,
+    runner: Runner,
+    store: &StoreSupport,
 ) -> Result<Durable, InvalidSetting> {
     let overtake = chosen.overtake.unwrap_or(false);
-    let dead_letter_holds_key = chosen.dead_letter_holds_key.unwrap_or(false);
-    let waits_in_place = must_wait_in_place && !overtake;
+    let storing = storing(overtake, choices, runner, store);
+    let can_hold =
+        storing == Storing::Always && store.has_ordered_queue && runner != Runner::ReplyingConsumer;
+    let holds_by_default = choices.asks_for_order && can_hold && !overtake && !choices.may_lose_dead_letters;
+    let dead_letter_holds_key = chosen.dead_letter_holds_key.unwrap_or(holds_by_default);
     if let Some(limit) = chosen.limit {
         within("durable_retries.limit.messages", &limit.messages, 1..=u64::MAX)?;
         within("durable_retries.limit.bytes", &limit.bytes, 1..=u64::MAX)?;
     }
-    if is_strict && overtake {
+    if choices.is_strict && overtake {
         let problem = "lets later messages pass a failed one, which `strict_partition_order` forbids: remove one of \
                        the two settings";
         return Err(InvalidSetting::new("overtake", problem));
     }
-    if waits_in_place && dead_letter_holds_key {
+    if storing != Storing::Always && dead_letter_holds_key {
         let problem = "needs messages to wait in the store, which they don't with `strict_partition_order` or a FIFO queue";
         return Err(InvalidSetting::new("dead_letter_holds_key", problem));
     }
@@ -215,14 +236,15 @@ fn durable(
         let problem = "can't be combined with `overtake`, which holds no key";
         return Err(InvalidSetting::new("dead_letter_holds_key", problem));
     }
-    Ok(Durable { overtake, dead_letter_holds_key, limit: chosen.limit, waits_in_place })
+    let dead_letter_holds_key = dead_letter_holds_key && runner != Runner::Harness;
+    Ok(Durable { overtake, dead_letter_holds_key, limit: chosen.limit, storing })
 }
 
 /// Durable retries replace the breaker, unless a message that waits in place blocks the user's own loop.
 fn default_breaker(runner: Runner, durable: Option<Durable>) -> Option<CircuitBreaker> {
     match runner {
         Runner::OwnLoop => durable
-            .is_none_or(|durable| durable.waits_in_place)
+            .is_none_or(|durable| durable.storing != Storing::Always)
             .then(|| CircuitBreaker::default().max_open(OWN_LOOP_MAX_OPEN)),
         _ => durable.is_none().then(CircuitBreaker::default),
     }

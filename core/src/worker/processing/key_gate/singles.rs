@@ -163,7 +163,8 @@ impl ReadyKeys for Singles {
             || head.is_offloaded()
             || !keys.shared.flow.identifier.is_cheap(&head.message.delivery)
             || head.awaits_held_keys()
-            || head.is_key_held();
+            || head.is_key_held()
+            || head.must_leave_broker();
         if needs_lane {
             return false;
         }

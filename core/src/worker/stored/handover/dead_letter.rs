@@ -1,6 +1,6 @@
 //! Stores the [`placeholder`] of a broker's message that was dead-lettered without having waited in the store.
 
-use super::{Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
+use super::{Handovers, Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
 use crate::flow::disposition::{Disposition, Later, Settled};
 use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
 use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
@@ -20,8 +20,9 @@ pub(in crate::worker) async fn hold_key(
     item: &mut InFlight,
     settled: Settled,
 ) -> Disposition {
-    let handovers =
-        shared.handovers_for(item).filter(|handovers| handovers.order(&item.message.delivery).is_some());
+    let has_own_key =
+        |handovers: &&Handovers| handovers.key(&item.message.delivery).is_some_and(|key| !key.is_empty());
+    let handovers = shared.handovers_for(item).filter(has_own_key);
     let Some(handovers) = handovers else { return Disposition::Settle(settled) };
     let request = match handovers.request(item) {
         Ok(request) => Handover {

@@ -8,7 +8,7 @@ use super::calls::MAX_CALL_LEN;
 use super::lookup::look_up;
 use super::{Handovers, Obstacle, RETRY_AFTER_FULL};
 use crate::flow::disposition::{Disposition, Later, Unsettled};
-use crate::store::queue::{Handover, HandoverResponse};
+use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::reports::summary::FinalResult;
@@ -22,14 +22,23 @@ impl InFlight {
     /// Like [`is_follower`](Self::is_follower), for a message that may not be identified yet.
     pub(in crate::worker) fn is_key_held(&self) -> bool {
         let handovers = self.shared.handovers_for(self).filter(|handovers| !handovers.held.is_empty());
-        handovers.is_some_and(|handovers| {
-            handovers.order(&self.message.delivery).is_some_and(|order| handovers.held.contains(order))
-        })
+        handovers.is_some_and(|handovers| handovers.is_held(&self.message.delivery))
+    }
+
+    /// Returns whether it is ordered and near its delivery limit, so that it moves into the store before it runs.
+    pub(in crate::worker) fn must_leave_broker(&self) -> bool {
+        let handovers = self.shared.handovers_for(self);
+        handovers.is_some_and(|handovers| handovers.stores_on_arrival(&self.message.delivery))
+            && self.can_hand_over()
+    }
+
+    fn needs_storing(&self) -> bool {
+        (self.is_key_held() || self.must_leave_broker()) && self.message.dedup_key().is_some()
     }
 
     /// Returns whether it must be offered to the store instead of being claimed.
     pub(in crate::worker) fn awaits_handover(&self) -> bool {
-        !self.handover.needs_claim && self.is_follower()
+        !self.handover.needs_claim && self.needs_storing()
     }
 
     /// Returns whether the held keys of its assignment have yet to be loaded, or its own key to be looked up.
@@ -94,6 +103,10 @@ pub(in crate::worker) async fn hand_over_followers(
         Err(obstacle) => obstacle,
     };
     let head = deliveries.front_mut().filter(|head| head.awaits_handover())?;
+    if !head.is_follower() {
+        head.handover.needs_claim = true;
+        return None;
+    }
     Some(head.wait_in_place(obstacle, Later::NotYet, RETRY_AFTER_FULL))
 }
 
@@ -110,6 +123,7 @@ fn collect(
     let (max_len, max_bytes) = handovers.capacity.remaining();
     // A reload can add a key meanwhile. If one of its messages stays in the lane, the later ones must stay too.
     let mut staying = HashSet::new();
+    let mut moving = HashSet::new();
     for (index, item) in deliveries.iter_mut().enumerate() {
         if item.is_offloaded() || !item.message.try_identify(&shared.flow) {
             break;
@@ -119,15 +133,19 @@ fn collect(
             continue;
         }
         let order = handovers.order(&item.message.delivery);
-        if staying.contains(&order) || !item.is_follower() {
+        if staying.contains(&order) || !item.needs_storing() {
             staying.insert(order);
             continue;
         }
-        let request = match handovers.request(item) {
+        let mut request = match handovers.request(item) {
             Ok(request) => request,
             Err(obstacle) if requests.is_empty() => return Err(obstacle),
             Err(_) => break,
         };
+        // The store takes no follower until a retry has blocked its key.
+        if moving.insert(order) && !item.is_follower() {
+            request.kind = HandoverKind::Retry;
+        }
         // A duplicate is left for the next call.
         if ids.insert(request.request.entry.id) {
             item.handover.is_stored = None;

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::ordered_queue;
-use crate::error::{StoreError, StoreErrorKind};
+use super::{means_nothing_stored, ordered_queue};
+use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::message::delivery::Position;
 use crate::worker::Assignment;
@@ -133,10 +133,8 @@ impl HeldKeys {
         // A load that started before this call may have missed a key.
         if last.number <= started_before {
             let number = self.started_loads.fetch_add(1, Ordering::SeqCst) + 1;
-            // A worker without durable retries needs no privileges on the queue. Without them, it has stored nothing.
-            let matters =
-                |error: &StoreError| flow.retries.durable.is_some() || error.kind() != StoreErrorKind::Misuse;
-            let error = self.read(flow, number).await.err().filter(matters);
+            let error =
+                self.read(flow, number).await.err().filter(|error| !means_nothing_stored(flow, error));
             *last = FinishedLoad { number, error };
         }
         if let Some(error) = &last.error {

@@ -3,7 +3,7 @@
 //! The loop reports no rebalances or reconnects, so another replica may have blocked a key between any two messages.
 //! Loading all held keys that often would take longer the more keys are blocked.
 //!
-//! With a strict order or without durable retries, no replica blocks a key. Such a loop only loads the keys that an earlier
+//! If messages wait in place, no replica blocks a key. Such a loop only loads the keys that an earlier
 //! deployment has left, as other consumers do.
 //!
 //! Invariant: A loop's message starts only if its key was not blocked at some time after the message was received.

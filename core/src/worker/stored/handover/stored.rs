@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::Handovers;
+use super::{Handovers, means_nothing_stored};
 use crate::error::StoreError;
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::disposition::Later;
@@ -108,5 +108,8 @@ pub(super) async fn is_running_from_store(handovers: &Handovers, item: &mut InFl
 
 async fn is_stored(flow: &Flow, id: EntryId) -> Result<bool, StoreError> {
     let queue = flow.client.store.queue().ok_or_else(crate::store::no_queue_error)?;
-    Ok(flow.client.call(queue.note(id, NoteRequest::Read), flow.client.call_timeout()).await?.is_some())
+    match flow.client.call(queue.note(id, NoteRequest::Read), flow.client.call_timeout()).await {
+        Err(error) if means_nothing_stored(flow, &error) => Ok(false),
+        note => Ok(note?.is_some()),
+    }
 }

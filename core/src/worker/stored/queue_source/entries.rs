@@ -16,6 +16,7 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::Identity;
 use crate::queue_format::DecodedEntry;
+use crate::queue_format::empty_key_order;
 use crate::store::queue::Taken;
 use crate::store::queued_entry::{EntryKind, EntryRun, QueuedEntry};
 use crate::worker::Assignment;
@@ -60,10 +61,14 @@ impl QueueSource<'_> {
         };
         // An entry without an ordering key has the hash of its ID.
         let has_order = place.order != xxh3_64(id.as_bytes());
+        let is_keyless = decoded.as_ref().is_some_and(|decoded| {
+            kind == EntryKind::Stored && place.order == empty_key_order(decoded.delivery.position().source())
+        });
         let is_placeholder = is_first && placeholder::is_marked(&history);
         let entry = Arc::new(QueuedEntry {
             kind,
             can_hold_key: has_order
+                && !is_keyless
                 && kind != EntryKind::Redriven
                 && self.shared.flow.dead_letter_holds_key(),
             has_other_source: kind == EntryKind::Stored

@@ -9,12 +9,14 @@ const HOUR: Duration = Duration::from_secs(3600);
 const SHARED: StoreSupport = StoreSupport {
     name: "test",
     has_ordered_queue: true,
-    is_durable: true,
-    is_local: false,
+    is_persistent: true,
+    is_shared: true,
     is_embedded: false,
 };
-const EMBEDDED: StoreSupport = StoreSupport { is_local: true, is_embedded: true, ..SHARED };
-const VOLATILE: StoreSupport = StoreSupport { is_durable: false, ..SHARED };
+const EMBEDDED: StoreSupport = StoreSupport { is_shared: false, is_embedded: true, ..SHARED };
+const TMPFS: StoreSupport = StoreSupport { is_persistent: false, ..EMBEDDED };
+const MEMORY: StoreSupport = StoreSupport { is_embedded: false, ..TMPFS };
+const UNSYNCED: StoreSupport = StoreSupport { is_persistent: false, ..SHARED };
 const NO_QUEUE: StoreSupport = StoreSupport { has_ordered_queue: false, ..SHARED };
 
 /// Describes where a failed message waits, and what ends its retries.
@@ -24,10 +26,11 @@ fn describe(policy: PolicyBuilder, choices: RetryChoices, runner: Runner, store:
         Err(error) => return format!("refuses {}", error.field()),
     };
     let limits = resolved.limits();
-    let location = match resolved.durable {
+    let location = match resolved.durable.map(|durable| durable.storing) {
         None => "off",
-        Some(durable) if durable.waits_in_place => "in place",
-        Some(_) => "stored",
+        Some(Storing::Never) => "at broker",
+        Some(Storing::NearLimit) => "at broker until limit",
+        Some(Storing::Always) => "stored",
     };
     let is_durable = resolved.durable.is_some();
     let parts = [
@@ -36,6 +39,7 @@ fn describe(policy: PolicyBuilder, choices: RetryChoices, runner: Runner, store:
         (limits.deadline != Duration::MAX, format!("{} h", limits.deadline.as_secs() / 3600)),
         (limits.includes_time_behind, "since stored".to_owned()),
         (limits.outlasts_outages, "outlasts outages".to_owned()),
+        (resolved.durable.is_some_and(|durable| durable.dead_letter_holds_key), "holds".to_owned()),
         (resolved.breaker.is_some(), "breaker".to_owned()),
         (is_durable && resolved.has_own_backoff, "own backoff".to_owned()),
         (is_durable && !resolved.wakes_early, "no early retries".to_owned()),
@@ -54,22 +58,41 @@ fn settings_resolve_as_the_table_says() {
     let off = RetryChoices { durable: Some(None), ..unset };
     let strict = |choices| RetryChoices { is_strict: true, ..choices };
     let breaker = |breaker| RetryChoices { breaker: Some(breaker), ..unset };
+    let ordered = |choices| RetryChoices { asks_for_order: true, ..choices };
+    let discarding = RetryChoices { may_lose_dead_letters: true, ..unset };
     let no_capacity = Bound { messages: 0, bytes: 1 };
     #[rustfmt::skip]
     let table = [
         // The defaults.
         (policy, unset, Consumer, SHARED, "stored, 18 h, since stored"),
         (policy, unset, Consumer, EMBEDDED, "stored, 18 h, since stored, outlasts outages"),
-        (policy, unset, Consumer, VOLATILE, "off, 5 attempts, breaker"),
-        (policy, unset, Consumer, NO_QUEUE, "off, 5 attempts, breaker"),
-        (policy, unset, Jobs, VOLATILE, "stored, 18 h, since stored"),
-        (policy, unset, Jobs, NO_QUEUE, "off, 5 attempts, breaker"),
-        (policy, unset, FifoConsumer, VOLATILE, "in place, 18 h, since stored"),
+        (policy, unset, Consumer, TMPFS, "at broker, 18 h, since stored, outlasts outages"),
+        (policy, unset, Consumer, MEMORY, "at broker, 18 h, since stored"),
+        (policy, unset, Consumer, UNSYNCED, "at broker until limit, 18 h, since stored"),
+        (policy, unset, Consumer, NO_QUEUE, "at broker, 18 h, since stored"),
+        (policy, unset, Jobs, MEMORY, "stored, 18 h, since stored"),
+        (policy, unset, Jobs, NO_QUEUE, "stored, 18 h, since stored"),
+        (policy, unset, FifoConsumer, SHARED, "at broker, 18 h, since stored"),
+        (policy, unset, FifoConsumer, MEMORY, "at broker, 18 h, since stored"),
         (policy, unset, FifoConsumer, EMBEDDED, "stored, 18 h, since stored, outlasts outages"),
-        (policy, unset, ReplyingConsumer, SHARED, "off, 5 attempts, breaker"),
-        (policy, unset, OwnLoop, SHARED, "off, 5 attempts, breaker"),
+        (policy, unset, ReplyingConsumer, SHARED, "at broker until limit, 18 h, since stored"),
+        (policy, unset, OwnLoop, SHARED, "stored, 18 h, since stored"),
+        (policy, unset, OwnLoop, MEMORY, "at broker, 18 h, since stored, breaker"),
         (policy, unset, Caller, EMBEDDED, "off, 5 attempts"),
-        (policy, unset, Harness, VOLATILE, "stored, 18 h, since stored"),
+        (policy, unset, Harness, MEMORY, "at broker, 18 h, since stored"),
+        // A dead letter holds its key if the program has asked for order, and is never refused for that.
+        (policy, ordered(unset), Consumer, SHARED, "stored, 18 h, since stored, holds"),
+        (policy, ordered(unset), Jobs, MEMORY, "stored, 18 h, since stored, holds"),
+        (policy, ordered(with(retries)), Consumer, MEMORY, "stored, 18 h, since stored, holds"),
+        (policy, ordered(with(retries.dead_letter_holds_key(false))), Consumer, SHARED, "stored, 18 h, since stored"),
+        (policy, ordered(with(retries.overtake(true))), Consumer, SHARED, "stored, 18 h, since stored"),
+        (policy, ordered(with(retries)), ReplyingConsumer, SHARED, "stored, 18 h, since stored"),
+        (policy, ordered(with(retries.dead_letter_holds_key(true))), Harness, MEMORY, "stored, 18 h, since stored"),
+        (policy, ordered(off), Consumer, SHARED, "off, 5 attempts, breaker"),
+        (policy, ordered(unset), Consumer, MEMORY, "at broker, 18 h, since stored"),
+        (policy, ordered(unset), FifoConsumer, SHARED, "at broker, 18 h, since stored"),
+        (policy, ordered(unset), Jobs, NO_QUEUE, "stored, 18 h, since stored"),
+        (policy, ordered(discarding), Jobs, SHARED, "stored, 18 h, since stored"),
         // The deadline. A value that equals the default counts as set.
         (policy.max_age(18 * HOUR), unset, Consumer, EMBEDDED, "stored, 18 h"),
         (policy.max_age(24 * HOUR), unset, Consumer, SHARED, "stored, 24 h"),
@@ -82,15 +105,15 @@ fn settings_resolve_as_the_table_says() {
         (policy.max_attempts(5).max_age(HOUR), unset, Jobs, SHARED, "stored, 5 attempts, 1 h, no early retries, none at a start"),
         (policy.backoff(Backoff::default()), unset, Jobs, SHARED, "stored, 18 h, since stored, own backoff, no early retries"),
         // Durable retries, the order and the breaker.
-        (policy, with(retries), Consumer, VOLATILE, "stored, 18 h, since stored"),
+        (policy, with(retries), Consumer, MEMORY, "stored, 18 h, since stored"),
         (policy, with(retries), OwnLoop, SHARED, "stored, 18 h, since stored"),
         (policy, with(retries.overtake(true)), FifoConsumer, SHARED, "stored, 18 h, since stored"),
         (policy, off, Consumer, SHARED, "off, 5 attempts, breaker"),
         (policy, off, Harness, SHARED, "off, 5 attempts"),
-        (policy, strict(unset), Consumer, SHARED, "off, 5 attempts, breaker"),
-        (policy, strict(with(retries)), Consumer, SHARED, "in place, 18 h, since stored"),
-        (policy, strict(with(retries)), OwnLoop, SHARED, "in place, 18 h, since stored, breaker"),
-        (policy, breaker(None), Consumer, VOLATILE, "off, 5 attempts"),
+        (policy, strict(unset), Consumer, SHARED, "at broker until limit, 18 h, since stored"),
+        (policy, strict(with(retries)), Consumer, SHARED, "at broker until limit, 18 h, since stored"),
+        (policy, strict(with(retries)), OwnLoop, SHARED, "at broker until limit, 18 h, since stored, breaker"),
+        (policy, RetryChoices { breaker: Some(None), ..off }, Consumer, MEMORY, "off, 5 attempts"),
         (policy, breaker(Some(CircuitBreaker::default())), Consumer, SHARED, "stored, 18 h, since stored, breaker"),
         // Contradictions.
         (policy, with(retries), Consumer, NO_QUEUE, "refuses durable_retries"),

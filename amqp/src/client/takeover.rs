@@ -1,0 +1,91 @@
+//! Lets one replica of an ordered consumer read a queue that has no single active consumer.
+//!
+//! Each channel asks for the [lease](ReaderLease), and releases it when it ends. The new reader subscribes when the queue
+//! has no consumer left, because only then does the broker have the old reader's messages back.
+//!
+//! Invariant: Two replicas never hold messages of the queue at the same time, unless one outlasts two heartbeats.
+//! Tested by `random_faults_keep_the_order_of_three_replicas`.
+
+use std::time::Duration;
+
+use einmal::__private::{Reader, ReaderLease};
+use lapin::Connection;
+use tokio::time::Instant;
+
+use crate::client::channel::ConsumerState;
+use crate::client::channel_error::ChannelError;
+use crate::client::connection::BrokerError;
+use crate::client::subscription::{Subscription, SubscriptionRule};
+
+/// The wait of one channel for the queue's previous consumer.
+#[derive(Default)]
+pub(crate) struct Takeover {
+    began: Option<Instant>,
+}
+
+impl Takeover {
+    /// Returns whether the channel may subscribe now.
+    pub(crate) async fn is_complete(
+        &mut self,
+        state: &ConsumerState,
+        connection: &Connection,
+        reader: &Reader,
+    ) -> Result<bool, BrokerError> {
+        let must_consume = state.subscription_rule() == SubscriptionRule::AlwaysConsume;
+        match reader {
+            Reader::Any => return Ok(true),
+            Reader::This => {}
+            Reader::Unknown(_) if must_consume => {}
+            Reader::Other | Reader::Unknown(_) => {
+                self.began = None;
+                return Ok(false);
+            }
+        }
+        let stats = state.queue_stats(connection, &mut None).await?;
+        let has_others = stats.is_some_and(|stats| stats.consumer_count() > 0);
+        if *reader != Reader::This {
+            return Ok(!has_others);
+        }
+        // The broker closes a silent connection after this time.
+        let limit =
+            2 * Duration::from_secs(state.config.address.first.query.heartbeat.unwrap_or_default().into());
+        let is_over = self.began.get_or_insert_with(Instant::now).elapsed() >= limit;
+        let mut inspection = state.inspection();
+        inspection.has_lasting_consumers = has_others && (is_over || inspection.has_lasting_consumers);
+        Ok(!has_others || inspection.has_lasting_consumers)
+    }
+}
+
+impl ConsumerState {
+    /// Returns the lease that a channel needs before it subscribes, if any. A queue that may be auto-delete has none,
+    /// because it would be deleted between two readers.
+    pub(crate) fn reader_lease(&self) -> Option<ReaderLease> {
+        let is_needed = self.single_active() != Some(true) && self.outlasts_consumers();
+        // A cluster without a configured name has no identity that all of its nodes report.
+        let address = &self.config.address;
+        let mut nodes: Vec<_> =
+            address.nodes().map(|node| format!("{}:{}", node.authority.host, node.authority.port)).collect();
+        nodes.sort();
+        let source = format!("{nodes:?} {:?} {:?}", address.first.vhost, self.config.queue());
+        let lease = ReaderLease::new(self.worker.as_ref().filter(|_| is_needed)?, &source)?;
+        Some(lease.yielding_to_pause(self.subscription_rule() == SubscriptionRule::MayCancel))
+    }
+
+    /// Returns when the channel has a consumer that it must give up.
+    pub(crate) async fn watch_lease(
+        &self,
+        lease: Option<&ReaderLease>,
+        subscription: &Subscription,
+    ) -> ChannelError {
+        let Some(lease) = lease else { return std::future::pending().await };
+        // No handler runs without the store, so a queue that needs a consumer keeps it until another replica takes over.
+        let may_leave = || self.subscription_rule() == SubscriptionRule::MayCancel;
+        let is_lost = |reader: &Reader| match reader {
+            Reader::This | Reader::Any => false,
+            Reader::Other => true,
+            Reader::Unknown(_) => may_leave(),
+        };
+        lease.wait_for(|reader| subscription.tag().is_some() && is_lost(reader)).await;
+        ChannelError::NotReader
+    }
+}

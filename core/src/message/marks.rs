@@ -1,0 +1,26 @@
+//! What an adapter tells the worker about a delivery's place at its broker. None of it is stored.
+
+use super::delivery::Delivery;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Marks {
+    /// See [`sharing_missing_key`].
+    pub(crate) shares_missing_key: bool,
+    /// See [`near_delivery_limit`].
+    pub(crate) is_near_limit: bool,
+}
+
+/// For adapters: marks a delivery whose source is a single sequence, such as a queue. In an ordered worker, the messages
+/// of that source that have no key share one key while they run or retry.
+#[must_use]
+pub fn sharing_missing_key(mut delivery: Delivery) -> Delivery {
+    delivery.marks_mut().shares_missing_key = true;
+    delivery
+}
+
+/// For adapters: marks a delivery that has too few redeliveries left to wait at its broker.
+#[must_use]
+pub fn near_delivery_limit(mut delivery: Delivery) -> Delivery {
+    delivery.marks_mut().is_near_limit = true;
+    delivery
+}

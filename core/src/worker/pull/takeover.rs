@@ -1,0 +1,155 @@
+//! Keeps the order when a worker begins to read a queue whose broker lets new messages pass unacknowledged ones.
+//!
+//! The worker first becomes the [one reader](ReaderLease). It then collects the messages that the broker has delivered to
+//! someone else, which return at their deadlines at the latest. The broker can't be asked for only those, so the new
+//! messages that arrive meanwhile are held back, and all are sorted before any runs.
+//!
+//! Invariant: After a crash, no new message runs before an unacknowledged one.
+//! Tested by `new_messages_wait_for_those_of_a_killed_worker`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::client::{CALL_TIMEOUT, PullError, Subscription, with_timeout};
+use super::fetch::request;
+use super::source::{Arrived, Consumer, Sender};
+use crate::clock::timeout;
+use crate::health::IssueKind;
+use crate::message::delivery::Delivery;
+use crate::worker::reader_lease::{Reader, ReaderLease};
+use crate::worker::{Lanes, Worker};
+
+/// The pause after a fetch that has brought no redelivery.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The state of a takeover. It outlasts a failed fetch, so that the wait has a limit.
+#[derive(Default)]
+pub(super) struct Takeover {
+    held_back: Arrived,
+    /// When every message that others had will be due for its redelivery.
+    ends_at: Option<Duration>,
+}
+
+/// Returns the source whose order the worker must keep, if its broker does not.
+pub(super) fn ordered_source<'a>(consumer: &Consumer, subscription: &'a Subscription) -> Option<&'a str> {
+    let may_overtake = consumer.shared.flow.retries.durable.is_some_and(|retries| retries.overtake);
+    subscription.sequence_of.as_deref().filter(|_| consumer.config.lanes != Lanes::None && !may_overtake)
+}
+
+/// Returns the lease on `source`, and asks for it unless that has happened.
+pub(super) fn lease_on(worker: &Worker, consumer: &Consumer, source: &str) -> Option<Arc<ReaderLease>> {
+    if let Some((_, lease)) = consumer.lease.borrow().as_ref().filter(|(known, _)| known == source) {
+        return Some(Arc::clone(lease));
+    }
+    let lease = Arc::new(ReaderLease::new(worker, source)?);
+    consumer.lease.send_replace(Some((source.to_owned(), Arc::clone(&lease))));
+    Some(lease)
+}
+
+/// Renews the consumer's current lease, and releases one that is replaced or withdrawn.
+pub(super) async fn maintain_lease(consumer: &Consumer) -> Infallible {
+    let mut leases = consumer.lease.subscribe();
+    loop {
+        let lease = leases.borrow_and_update().as_ref().map(|(_, lease)| Arc::clone(lease));
+        let Some(lease) = lease else {
+            let _ = leases.changed().await;
+            continue;
+        };
+        tokio::select! {
+            biased;
+            _ = leases.changed() => lease.release().await,
+            never = lease.maintain() => match never {},
+        }
+    }
+}
+
+/// Waits until this replica is the reader. It is ready while another one is.
+pub(super) async fn stand_by(consumer: &Consumer, lease: &ReaderLease) {
+    let issue = consumer.shared.health.issue(IssueKind::Broker);
+    loop {
+        let reader = lease.reader();
+        match &reader {
+            None => {}
+            Some(Reader::This | Reader::Any) => return,
+            Some(Reader::Other) => issue.clear(),
+            Some(Reader::Unknown(cause)) => issue.fail_readiness(format!(
+                "not consuming {:?} until the store says which replica may: {cause}",
+                consumer.queue
+            )),
+        }
+        lease.wait_for(|new| Some(new) != reader.as_ref()).await;
+    }
+}
+
+impl Takeover {
+    /// Fetches the messages that are unacknowledged at the broker, and then passes them to the worker in order.
+    pub(super) async fn run(
+        &mut self,
+        consumer: &Consumer,
+        sender: &Sender,
+        subscription: &Subscription,
+    ) -> Result<(), PullError> {
+        let closing = consumer.shared.closing.token();
+        let mut max = 1;
+        while !closing.is_cancelled() {
+            let missing = count_missing(consumer).await?;
+            if missing == 0 {
+                break;
+            }
+            let capacity = self.capacity(consumer);
+            if capacity == 0 {
+                sender.send(self.take_redeliveries());
+            }
+            if capacity == 0 || consumer.shared.flow.pause.is_paused() {
+                timeout(consumer.clock(), PROBE_INTERVAL, consumer.capacity_freed.notified()).await;
+                continue;
+            }
+            let now = consumer.now();
+            let is_over = now >= *self.ends_at.get_or_insert(now + subscription.deadline + PROBE_INTERVAL);
+            let count = max.min(missing).min(capacity).min(subscription.max_batch);
+            let (messages, at) = request(consumer, count, Duration::ZERO, &closing).await?;
+            let has_more = messages.last().is_some_and(|last| is_redelivered(&last.delivery));
+            self.held_back.extend(sender.register(messages, at).await);
+            max = if has_more { max.saturating_mul(2) } else { 1 };
+            if has_more {
+                continue;
+            }
+            if is_over {
+                tracing::info!(queue = %consumer.queue, missing, "unacknowledged messages have not returned, so another worker has them");
+                break;
+            }
+            consumer.clock().sleep(PROBE_INTERVAL).await;
+        }
+        sender.send(std::mem::take(self).held_back);
+        Ok(())
+    }
+
+    /// Returns how many more redeliveries fit. The new messages don't count, because the predecessor may have used all
+    /// of the same limits. There are at most as many of them as redeliveries, and one for each probe.
+    fn capacity(&self, consumer: &Consumer) -> usize {
+        let mut limits = consumer.config.limits;
+        for (_, incoming) in self.held_back.iter().filter(|(_, incoming)| !is_redelivered(&incoming.delivery))
+        {
+            limits.deliveries += 1;
+            limits.bytes = limits.bytes.saturating_add(incoming.delivery.size());
+        }
+        consumer.held().load.capacity(limits)
+    }
+
+    fn take_redeliveries(&mut self) -> Arrived {
+        self.held_back.extract_if(.., |(_, incoming)| is_redelivered(&incoming.delivery)).collect()
+    }
+}
+
+fn is_redelivered(delivery: &Delivery) -> bool {
+    delivery.redelivered() == Some(true)
+}
+
+/// Returns how many of the queue's unacknowledged messages this worker does not hold.
+async fn count_missing(consumer: &Consumer) -> Result<usize, PullError> {
+    let backlog = with_timeout(consumer.clock(), CALL_TIMEOUT, consumer.client.backlog()).await?;
+    let unacknowledged =
+        usize::try_from(backlog.map_or(0, |backlog| backlog.unacknowledged)).unwrap_or(usize::MAX);
+    Ok(unacknowledged.saturating_sub(consumer.held().kept_count()))
+}

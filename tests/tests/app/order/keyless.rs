@@ -1,0 +1,41 @@
+//! Messages without a key share one while they run or retry, if their source is a single sequence.
+
+use std::sync::Arc;
+
+use einmal_app::store;
+
+use super::on_brokers;
+use super::rig::{Broker, Fault, Kind, Ledger, Order, Setup};
+use crate::brokers::dead_letters;
+use crate::common::Running;
+
+on_brokers!(retry_holds_the_later_ones_and_a_dead_letter_does_not);
+async fn retry_holds_the_later_ones_and_a_dead_letter_does_not(kind: Kind) {
+    let Some(broker) = Broker::start(kind, 1).await else { return };
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let store = store::sled(&folder).await.unwrap();
+    // One dead letter comes from the broker, and one has waited in the store.
+    let ledger = Ledger::with([(0, Fault::IsRejected), (2, Fault::FailsOnce), (9, Fault::IsRejected)]);
+    let order = if kind == Kind::Kafka { Order::Unasked } else { Order::ByKey };
+    broker.publish(0..30, 1).await;
+    let running =
+        Running::start(broker.service(&ledger, Setup { order, ..Setup::default() })(Arc::new(store.clone())));
+    ledger.until_done(28).await;
+    assert_eq!(dead_letters(&store).await, 2);
+    running.stop().await.unwrap();
+    assert_eq!(ledger.done(), Vec::from_iter((1..30).filter(|number| *number != 9)));
+}
+
+#[tokio::test]
+async fn retry_holds_nothing_in_a_topic_with_several_partitions() {
+    let Some(broker) = Broker::start(Kind::Kafka, 2).await else { return };
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let store = Arc::new(store::sled(&folder).await.unwrap());
+    let ledger = Ledger::with([(0, Fault::Fails)]);
+    broker.publish(0..10, 1).await;
+    let running =
+        Running::start(broker.service(&ledger, Setup { order: Order::Unasked, ..Setup::default() })(store));
+    ledger.until_done(9).await;
+    running.stop().await.unwrap();
+    assert_eq!(ledger.done(), Vec::from_iter(1..10));
+}
