@@ -1,14 +1,24 @@
 //! Names the dead letters that hold their keys, because only an operator can end such a wait.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
+use std::time::Duration;
 
 use super::{Retries, shell_word, user_queue};
+use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::operator::{Operator, Result};
+use crate::store::missing_response;
+use crate::store::queue::{ListKind, Listed, QueueName};
 
 /// The most dead letters of one queue that are named.
 const MAX_NAMED: usize = 5;
+/// How often the log repeats that a dead letter holds its key.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(600);
+const PAGE_LEN: usize = 256;
+pub(crate) const HOLDER_ADVICE: &str =
+    "a key continues when its dead letter is redriven or archived, and `einmal stats` names that dead letter";
 
 /// A dead letter that holds its key. `Display` says how to release the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +41,22 @@ impl fmt::Display for Holder {
             "The dead letter {id:?} holds its key, and {waiting} behind it. Fix the cause and run `einmal redrive \
              {filter}`, or skip it with `einmal archive {filter}`."
         )
+    }
+}
+
+/// When the log last named each dead letter that holds its key.
+#[derive(Default)]
+pub(crate) struct HolderLog(HashMap<DedupKey, Duration>);
+
+impl HolderLog {
+    pub(crate) fn update(&mut self, retries: &Retries, now: Duration) {
+        self.0.retain(|_, logged_at| now < *logged_at + REMINDER_INTERVAL);
+        for holder in &retries.holders {
+            self.0.entry(holder.key.clone()).or_insert_with(|| {
+                tracing::warn!(queue = retries.counts.queue, "{holder}");
+                now
+            });
+        }
     }
 }
 
@@ -61,4 +87,35 @@ pub fn describe_holders(retries: &Retries) -> Vec<String> {
 pub async fn sample_holders(operator: &Operator, queue: &str) -> Result<Vec<String>> {
     let all = operator.store.all_counts().await?;
     Ok(describe_holders(&operator.sample_retries(&all, &user_queue(queue)?).await?))
+}
+
+impl Operator {
+    /// Updates `known`, which has a summary of each dead letter of `queue` by its number. If the store can list numbers,
+    /// only new dead letters are read.
+    pub(crate) async fn refresh_dead_letters<T: Send>(
+        &self,
+        queue: &QueueName,
+        known: &mut BTreeMap<u64, T>,
+        summarize: fn(&Listed) -> T,
+    ) -> Result<(), StoreError> {
+        let Some(mut numbers) = self.numbers(queue).await? else {
+            let mut rows = self.store.rows(queue.clone(), ListKind::Dead);
+            known.clear();
+            while let Some(row) = rows.next().await? {
+                known.insert(row.number, summarize(&row));
+            }
+            return Ok(());
+        };
+        known.retain(|number, _| numbers.binary_search(number).is_ok());
+        numbers.retain(|number| !known.contains_key(number));
+        let mut done = 0;
+        while done < numbers.len() {
+            let page = numbers.iter().skip(done).take(PAGE_LEN).copied().collect();
+            let rows = self.call(self.queue()?.read_dead_letters(queue, page)).await?;
+            let rows = rows.filter(|rows| !rows.is_empty()).ok_or_else(missing_response)?;
+            done += rows.len();
+            known.extend(rows.into_iter().flatten().map(|row| (row.number, summarize(&row))));
+        }
+        Ok(())
+    }
 }

@@ -10,7 +10,7 @@ use super::stored_gauges::StoredGauges;
 use super::unattended::{SubscriptionWatch, UnattendedQueues};
 use crate::flow::outcome::retries::placeholder;
 use crate::health::IssueKind;
-use crate::message::id::DedupKey;
+use crate::operator::queues::holders::{HOLDER_ADVICE, HolderLog};
 use crate::operator::queues::release::HeldKeySearch;
 use crate::operator::queues::shell_word;
 use crate::operator::queues::stranded::stranded_remedy;
@@ -25,10 +25,6 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const REPORT_AFTER_SECONDS: f64 = 20.0;
 /// The number of messages from which the held share of the traffic is judged.
 const MIN_TRAFFIC: u64 = 20;
-const HOLDER_ADVICE: &str =
-    "a key continues when its dead letter is redriven or archived, and `einmal stats` names that dead letter";
-/// How often the log repeats that a dead letter holds its key.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Tracks whether most recent messages were held.
 #[derive(Default)]
@@ -62,23 +58,6 @@ impl DueSince {
     }
 }
 
-/// When the log last named each dead letter that holds its key.
-#[derive(Default)]
-struct HolderLog(HashMap<DedupKey, Duration>);
-
-impl HolderLog {
-    fn update(&mut self, retries: &Retries, now: Duration) {
-        self.0.retain(|_, logged_at| now < *logged_at + REMINDER_INTERVAL);
-        // A duplicate of an archived dead letter holds its key for a moment too.
-        for holder in retries.holders.iter().filter(|_| is_old(retries.counts.oldest_seconds)) {
-            self.0.entry(holder.key.clone()).or_insert_with(|| {
-                tracing::warn!(queue = retries.counts.queue, "{holder}");
-                now
-            });
-        }
-    }
-}
-
 fn is_old(seconds: Option<f64>) -> bool {
     seconds.is_some_and(|seconds| seconds >= REPORT_AFTER_SECONDS)
 }
@@ -101,7 +80,10 @@ impl OperatorAgent<'_> {
                 let retries = self.read_retries(&all).await?;
                 share.update(retries.counts.held, self.shared.counters.summary(Default::default()));
                 gauges.export(&retries);
-                holder_log.update(&retries, self.shared.flow.clock.monotonic());
+                // A duplicate of an archived dead letter holds its key for a moment too.
+                if is_old(retries.counts.oldest_seconds) {
+                    holder_log.update(&retries, self.shared.flow.clock.monotonic());
+                }
                 let advice = self.overtake_advice(&mut search, &retries, share.is_majority).await;
                 let overdue = due_since.update(&retries.due_postponed, self.shared.flow.clock.monotonic());
                 self.publish_retries(&retries, overdue, advice);

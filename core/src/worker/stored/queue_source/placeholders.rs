@@ -16,8 +16,7 @@ use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
 use crate::message::id::DedupKey;
 use crate::operator::Operator;
 use crate::queue_format::entry_id;
-use crate::store::missing_response;
-use crate::store::queue::{EntryId, History, ListKind, Verdict};
+use crate::store::queue::{EntryId, History, Verdict};
 use crate::task;
 
 /// The interval grows by this much for each held key, which limits the checks to 20 a second.
@@ -25,7 +24,6 @@ const INTERVAL_PER_KEY: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
 /// A message that has been due for this long is probably no redrive, but was forced and enqueued behind the placeholder.
 const STRANDED_AFTER: Duration = Duration::from_secs(300);
-const PAGE_LEN: usize = 256;
 
 /// A cache of the entry IDs of the queue's dead letters.
 #[derive(Default)]
@@ -105,7 +103,8 @@ impl InFlightEntries {
         let is_recent = cached.ids.contains(&id) && store.clock.monotonic() < read_at + CHECK_INTERVAL;
         if !is_recent && number <= started_before {
             let number = started_reads.fetch_add(1, Ordering::SeqCst) + 1;
-            self.read_dead_letters(&mut cached.by_number).await?;
+            let operator = Operator::from_timed(store.clone());
+            operator.refresh_dead_letters(&self.queue, &mut cached.by_number, |row| row.id).await?;
             cached.ids = cached.by_number.values().copied().collect();
             cached.read = (number, store.clock.monotonic());
             if let Some(queue) = store.in_order() {
@@ -114,29 +113,5 @@ impl InFlightEntries {
             }
         }
         Ok(cached.ids.contains(&id))
-    }
-
-    /// Updates `known`. If the store can list numbers, only new dead letters are read.
-    async fn read_dead_letters(&self, known: &mut BTreeMap<u64, EntryId>) -> Result<(), StoreError> {
-        let Self { store, queue, .. } = self;
-        let Some(mut numbers) = Operator::from_timed(store.clone()).numbers(queue).await? else {
-            let mut rows = store.rows(queue.clone(), ListKind::Dead);
-            known.clear();
-            while let Some(row) = rows.next().await? {
-                known.insert(row.number, row.id);
-            }
-            return Ok(());
-        };
-        known.retain(|number, _| numbers.binary_search(number).is_ok());
-        numbers.retain(|number| !known.contains_key(number));
-        let mut done = 0;
-        while done < numbers.len() {
-            let page = numbers.iter().skip(done).take(PAGE_LEN).copied().collect();
-            let rows = store.call(store.queue_store()?.read_dead_letters(queue, page)).await?;
-            let rows = rows.filter(|rows| !rows.is_empty()).ok_or_else(missing_response)?;
-            done += rows.len();
-            known.extend(rows.into_iter().flatten().map(|row| (row.number, row.id)));
-        }
-        Ok(())
     }
 }
