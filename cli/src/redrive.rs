@@ -8,7 +8,7 @@ mod status;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
-use einmal::__private::parked_again;
+use einmal::__private::{describe_overtaken, parked_again};
 use einmal::adapt::UNREADABLE;
 use einmal::operator::{
     Group, KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
@@ -157,15 +157,20 @@ async fn redrive(
     output.preview = preview;
     let Preview { run, run_as_new, answered, id_reused, resent, foreign, needs_id, .. } = output.preview;
     let may_run = run + run_as_new + foreign + needs_id;
+    let overtaken = match may_run + resent {
+        0 => None,
+        _ => describe_overtaken(&store.operator, &selection).await?,
+    };
     let preview = format!(
-        "Store: {}\n{} selected:\n{}\nWhat will happen{}:\n{}",
+        "Store: {}\n{} selected:\n{}\nWhat will happen{}:\n{}{}",
         store.name,
         text::count_dead_letters(selection.len()),
         dead_letters::describe_errors(&selection),
         sample
             .map(|count| format!(" (estimated from {count} of them; --dry-run checks all)"))
             .unwrap_or_default(),
-        describe_preview(&output.preview)
+        describe_preview(&output.preview),
+        overtaken.map(|warning| format!("\n{warning}")).unwrap_or_default()
     );
     match (args.dry_run, global.json) {
         (true, true) => {}
@@ -356,11 +361,6 @@ fn describe_preview(preview: &Preview) -> String {
         .iter()
         .enumerate()
         .filter(|(index, (count, _))| *count > 0 || (*index == 0 && resent + foreign + needs_id == 0));
-    let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
-    if run + run_as_new + foreign + needs_id + resent > 0 {
-        lines.push(
-            "Unless it holds its key, a dead letter runs after the later messages of that key.".to_owned(),
-        );
-    }
+    let lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
     lines.join("\n")
 }

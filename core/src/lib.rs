@@ -163,7 +163,7 @@ pub mod __private {
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
     pub use crate::jobs::decode::enqueue_events;
-    pub use crate::jobs::intake::warn_if_store_is_too_small;
+    pub use crate::jobs::intake::{declare_unattended, warn_if_store_is_too_small};
     pub use crate::logs::early::{retain_early_line, take_early_lines};
     pub use crate::logs::escape::escaped;
     pub use crate::logs::has_subscriber;
@@ -189,6 +189,7 @@ pub mod __private {
     pub use crate::operator::queues::{ONLY_COPY_WARNING, is_destination, is_only_copy};
     pub use crate::operator::redrive::candidate::parked_again;
     pub use crate::operator::redrive::explain_redrive_wait;
+    pub use crate::operator::redrive::overtaken::describe_overtaken;
     pub use crate::operator::replace::Replacement;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};

@@ -37,6 +37,7 @@
 // - `slots`: the choice of the entry that is delivered next.
 // - `addresses`, `ramp` and `parking`: the turns, concurrency limits and backlogs of a destination's addresses.
 // - `attempt`: one delivery, and the decision to retry or dead-letter it.
+// - `holding` and `held_keys`: storing a dead letter that holds its key, and reporting and releasing that key.
 // - `age_limit`: the decision that a message is too old.
 // - `pause`: the circuit breaker for a destination that is unavailable.
 // - `watchdog` and `summary`: stall detection and counters.
@@ -47,6 +48,8 @@ mod attempt;
 mod chain;
 mod destination;
 mod dispatcher;
+mod held_keys;
+mod holding;
 mod indexing;
 mod parking;
 mod pause;
@@ -81,6 +84,7 @@ use crate::store::queue::{QueueName, QueueStore, ShardAssignment};
 use crate::store::timed::TimedStore;
 use age_limit::AgeLimit;
 pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undelivered};
+use held_keys::HeldKeys;
 use summary::Counters;
 pub use summary::Summary;
 
@@ -184,6 +188,7 @@ impl RelayBuilder {
             targets.push(Arc::new(Target {
                 age_limit: AgeLimit::new(&policy, max_per_address.is_some()),
                 counters: Counters::new(&queue),
+                held_keys: HeldKeys::default(),
                 status: watch::Sender::default(),
                 queue,
                 destination,
@@ -209,7 +214,7 @@ impl fmt::Debug for RelayBuilder {
 ///
 /// A dead letter has the reason `attempts`, `rejected` or `too_old`. To manage dead letters from code, use `list`,
 /// `resend` and `discard` of the store's [queue](crate::DedupStore::queue), and decode each with
-/// [`Outgoing::from_listed`].
+/// [`Outgoing::from_listed`]. By default, a dead letter [holds its ordering key](DeliveryPolicy::dead_letter_holds_key).
 ///
 /// The relay delivers a message again if it crashes before recording the confirmation, if the confirmation is lost, or
 /// if one of several bound RabbitMQ queues rejects the message. The duplicate has the same ID, and can arrive after
@@ -279,6 +284,7 @@ struct Target {
     age_limit: AgeLimit,
     max_per_address: Option<usize>,
     counters: Counters,
+    held_keys: HeldKeys,
     /// The deliveries in flight and any outage, as of the last lease renewal.
     status: watch::Sender<DeliveryStatus>,
 }
@@ -386,6 +392,8 @@ impl Relay {
         let result = tokio::select! {
             biased;
             result = all_dispatchers => result,
+            // This is polled first, so that it does not miss the first renewal.
+            never = Box::pin(self.watch_held_keys(&lease_senders)) => match never {},
             error = self.renew_leases(&holder, &lease_senders) => Err(RelayError::Store(error)),
             never = Box::pin(indexing::run(self)) => match never {},
             never = Box::pin(self.report_deliveries()) => match never {},
@@ -413,6 +421,15 @@ impl Relay {
             .iter()
             .map(|target| operator.report_deliveries(&target.queue, target.status.subscribe()));
         join_all(reports).await;
+        std::future::pending().await
+    }
+
+    async fn watch_held_keys(&self, lease_updates: &[watch::Sender<LeaseUpdate>]) -> Infallible {
+        let watchers = self.targets.iter().zip(lease_updates);
+        join_all(
+            watchers.map(|(target, updates)| held_keys::watch(&self.context, target, updates.subscribe())),
+        )
+        .await;
         std::future::pending().await
     }
 
@@ -445,6 +462,7 @@ impl Relay {
             for ((target, dispatcher), assignment) in self.targets.iter().zip(dispatchers).zip(assignments) {
                 target.counters.record_stats(
                     &assignment.counts,
+                    target.held_keys.oldest(&assignment.counts),
                     target.policy.stalled_after,
                     &context.health,
                 );

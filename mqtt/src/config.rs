@@ -118,6 +118,8 @@ impl MqttConfigBuilder {
 
     /// Keeps only the newest `count` dead letters, and logs how many it discards. By default all are kept, so on a
     /// device that nobody visits, one faulty sensor can fill the store.
+    ///
+    /// On such a device, nobody would release a key either, so the outbox's dead letters then hold none in this process.
     pub const fn max_dead_letters(mut self, count: u64) -> Self {
         self.0.max_dead_letters = Some(count);
         self

@@ -54,6 +54,9 @@ impl Adapter for MqttConfig {
         }
         let intake = JobIntake::join("mqtt:", self.bound, chosen, worker)?;
         einmal::__private::warn_if_store_is_too_small(&intake, self.session.max_payload);
+        if self.max_dead_letters.is_some() {
+            einmal::__private::declare_unattended(&intake);
+        }
         let reason = format!("connecting to the MQTT broker {}", self.connection.address());
         intake.worker().health().issue(IssueKind::MqttBroker).fail_readiness(reason);
         Ok(MqttWorker { config: self, intake })

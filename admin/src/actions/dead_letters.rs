@@ -1,7 +1,7 @@
 //! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
-use einmal::__private::parked_again;
+use einmal::__private::{describe_overtaken, parked_again};
 use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
 use maud::{Markup, html};
 
@@ -109,7 +109,12 @@ impl ActionRequest {
             DeadLetterAction::Redrive => {
                 let warnings = redrive_warnings(context, &selection).await?;
                 let estimate = context.operator().estimate(&selection, &options).await?;
-                html! { (redrive_effect(&estimate, &options)) (warnings) }
+                let overtaken = describe_overtaken(context.operator(), &selection).await?;
+                html! {
+                    (redrive_effect(&estimate, &options))
+                    @if let Some(overtaken) = overtaken { p.notice.warn { (overtaken) } }
+                    (warnings)
+                }
             }
             DeadLetterAction::Archive => {
                 let redrives = context.operator().describe_pending_redrives(&selection).await?;
@@ -286,7 +291,6 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
                 "This is estimated from a sample of " (number(estimate.checked as u64)) ". The redrive checks every message."
             }
         }
-        p { "Unless it holds its key, a dead letter runs after the messages that followed it, and concurrently with new ones." }
         p.quiet { "Workers perform the redrive. It starts at 1 message per second, then 10, and speeds up only while messages succeed." }
     }
 }

@@ -143,6 +143,7 @@ kinds! {
         Stalled = "stalled",
         NoProgress = "no progress",
         Retries = "retries",
+        HeldKeys = "held keys",
         Relay = "relay",
         Queue = "queue",
         Hold = "hold",

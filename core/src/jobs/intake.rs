@@ -275,6 +275,12 @@ impl JobIntake {
     }
 }
 
+/// For an adapter that discards dead letters by itself: keeps the outbox's dead letters from holding their keys in this
+/// process, because no operator would release them.
+pub fn declare_unattended(intake: &JobIntake) {
+    intake.worker.jobs().shared.store.local_state().into_iter().for_each(LocalState::set_unattended);
+}
+
 /// For an adapter with the setting `max_payload`: warns if that admits messages which are too large for the store.
 pub fn warn_if_store_is_too_small(intake: &JobIntake, max_payload: usize) {
     let (Some(max_bytes), max_payload) = (intake.max_bytes(), max_payload as u64) else { return };

@@ -9,6 +9,7 @@ mod erase;
 pub(crate) mod holders;
 mod inspect;
 pub(crate) mod locate;
+pub(crate) mod outbox_holds;
 pub(crate) mod release;
 pub(crate) mod retire;
 mod retries;
@@ -30,12 +31,13 @@ pub use self::locate::StoredMessage;
 pub use self::retries::{Retries, RetryCounts, RetryGroup};
 pub use self::retry_actions::{ChangedRetries, RetryAction};
 use super::{Operator, Result, join_calls};
+use crate::claim::Fence;
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
 use crate::flow::outcome::retries::placeholder;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::queue_format::{DecodedEntry, order_hash};
-use crate::store::queue::{Listed, QueueName};
+use crate::store::queue::{EntryLocation, Listed, QueueName, Shard};
 use crate::store::system_tables::is_internal;
 
 /// The dead-letter reason of an outbox message that an operator has cancelled.
@@ -195,9 +197,19 @@ impl StoredEntry {
         placeholder::is_marked(&self.listed.history)
     }
 
+    fn is_outbox_placeholder(&self) -> bool {
+        self.is_placeholder() && self.is_for_destination()
+    }
+
     const fn is_for_destination(&self) -> bool {
         self.claimed_key.is_none()
     }
+}
+
+/// Returns the location of `stored` for the store call that checks no fencing token.
+fn unfenced_location(stored: &StoredEntry) -> EntryLocation {
+    let shard = Shard { number: 0, fence: Fence::default() };
+    EntryLocation { shard, number: stored.listed.number, order: stored.order() }
 }
 
 fn is_job_queue(queue: &QueueName) -> bool {
@@ -205,7 +217,7 @@ fn is_job_queue(queue: &QueueName) -> bool {
 }
 
 /// Returns the key that names an entry without a stored key: its queue as the scope, and its own ID.
-fn key_in_queue(queue: &QueueName, listed: &Listed) -> Option<DedupKey> {
+pub(super) fn key_in_queue(queue: &QueueName, listed: &Listed) -> Option<DedupKey> {
     Some(DedupKey::new(Scope::stored(queue.as_str())?, MessageId::new(listed.id.to_string()).ok()?))
 }
 

@@ -6,6 +6,7 @@
 //! - `split` enqueues the events of a message that has several.
 //! - `redrivability` explains that decision to an operator.
 //! - `order` restores the order of each key.
+//! - `overtaken` warns about the dead letters that newer messages have overtaken.
 //! - `progress` tracks the counts and the rate limit.
 //! - `execute` is the worker's side.
 //! - `log` remembers why redriven messages had failed.
@@ -20,6 +21,7 @@ mod execute;
 mod identify;
 mod log;
 mod order;
+pub(crate) mod overtaken;
 mod progress;
 mod redact;
 mod redrivability;

@@ -128,8 +128,17 @@ pub struct DeliveryPolicy {
     /// How long a failed message waits before it is retried. Later messages with its ordering key wait too. At most
     /// one day.
     pub backoff: Backoff,
-    /// The relay is not ready while a waiting message is older than this. The default is 15 min.
+    /// The relay is not ready while a waiting message is older than this, unless a dead letter holds its key. The
+    /// default is 15 min.
     pub stalled_after: Option<Duration>,
+    /// Whether the later messages of an ordering key wait until its dead letter has been redriven and delivered, or
+    /// archived. Their age starts again when the key is released. The default is `true`.
+    ///
+    /// A message holds nothing if it has passed its deadline, or if an operator has cancelled it. The setting has no
+    /// effect on a destination with [independent addresses](Destination::max_per_address), on a store without an
+    /// [ordered queue](crate::store::queue::QueueStore::in_order), or in a process whose MQTT consumer has
+    /// `max_dead_letters`.
+    pub dead_letter_holds_key: bool,
 }
 
 impl Default for DeliveryPolicy {
@@ -142,6 +151,7 @@ impl Default for DeliveryPolicy {
             __private_default_max_age: 7 * DAY,
             backoff: Backoff::default(),
             stalled_after: Some(900 * SECOND),
+            dead_letter_holds_key: true,
         }
     }
 }
@@ -296,8 +306,8 @@ impl Outgoing {
         self.destination.as_ref().map(QueueName::as_str)
     }
 
-    /// Returns how long the message had been due when this delivery started. A redrive resets the age. It is `None`
-    /// unless a relay is delivering the message.
+    /// Returns how long the message had been due when this delivery started. A redrive resets the age, and so does
+    /// the release of a held key. It is `None` unless a relay is delivering the message.
     #[must_use]
     pub const fn age(&self) -> Option<Duration> {
         self.age

@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::chain::LoadedEntry;
+use super::holding::PendingDeadLetters;
 use super::pause::Pause;
 use super::read_ahead::{ReadAhead, StoreBatch};
 use super::watchdog::Watchdog;
@@ -29,13 +30,15 @@ use super::{
 use crate::claim::Token;
 use crate::clock::timeout;
 use crate::error::StoreError;
+use crate::flow::outcome::retries::placeholder;
 use crate::health::{HealthIssue, QueueIssueKind};
 use crate::operator::queues::CANCELLED;
 use crate::operator::queues::deliveries::{Attempt, DeliveryStatus};
+use crate::operator::queues::outbox_holds::hold_key;
 use crate::policy::Backoff;
 use crate::scheduler::Standing;
 use crate::store::queue::{
-    EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, TakenBatch, Verdict,
+    EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, Taken, TakenBatch, Verdict,
 };
 
 /// The minimum time between store calls, so that each call carries a batch.
@@ -62,6 +65,7 @@ type CallResult = Result<Option<TakenBatch>, (StoreError, Vec<(EntryLocation, Ve
 struct Dispatcher<'a> {
     context: &'a RelayContext,
     target: &'a Target,
+    dead_letters: &'a PendingDeadLetters,
     holder: Token,
     running_since: Duration,
     /// When the relay started, or last found the whole destination unavailable.
@@ -108,9 +112,11 @@ pub(super) async fn run(
     let issue = context.health.queue_issue(QueueIssueKind::Queue, &target.queue);
     let _clear = scopeguard::guard((), |()| issue.clear());
     let arrivals = context.store.local_state().map(|local| local.arrivals(&target.queue)).unwrap_or_default();
+    let dead_letters = PendingDeadLetters::default();
     let mut dispatcher = Dispatcher {
         context: &context,
         target: &target,
+        dead_letters: &dead_letters,
         holder,
         running_since: clock.monotonic(),
         available_since: clock.monotonic(),
@@ -199,10 +205,12 @@ impl<'a> Dispatcher<'a> {
         }
         let has_lease = self.usable_shards(now).next().is_some();
         self.watchdog.check(now, has_lease);
+        let oldest_read = self.read_ahead.heads().map(|head| head.age(now)).max();
+        self.target.held_keys.record_oldest_read(oldest_read.unwrap_or_default());
         let stalled_for = match self.target.max_per_address {
             // The oldest message may only be waiting for its own address.
             Some(_) => self.watchdog.stalled_for(now, self.pause.until().is_some()),
-            None => assignment.counts.oldest.unwrap_or_default(),
+            None => self.target.held_keys.oldest(&assignment.counts),
         };
         self.watchdog.export_stall(stalled_for.as_secs_f64());
     }
@@ -333,6 +341,7 @@ impl<'a> Dispatcher<'a> {
             }
             _ => self.watchdog.record_finished(entry.taken.id),
         }
+        let verdict = self.dead_letters.intercept(self.context, self.target, &entry.taken, verdict);
         self.read_ahead.finish_head(place, Some(verdict));
     }
 
@@ -376,6 +385,7 @@ impl<'a> Dispatcher<'a> {
         let context = self.context;
         let queue = &self.target.queue;
         let holder = self.holder;
+        let dead_letters = self.dead_letters;
         let take = (limit > 0 && bytes > 0 && !shards.is_empty()).then(|| Take {
             queue: queue.clone(),
             shards,
@@ -385,7 +395,9 @@ impl<'a> Dispatcher<'a> {
         });
         (self.poll_at, self.call_started_at) = (None, now);
         self.call = Some(Box::pin(async move {
-            if let Err(error) = store_verdicts(context, queue, verdicts.clone(), STORE_CALL_TIMEOUT).await {
+            if let Err(error) =
+                store_verdicts(context, queue, dead_letters, verdicts.clone(), STORE_CALL_TIMEOUT).await
+            {
                 return Err((error, verdicts));
             }
             let release_and_take = async {
@@ -427,17 +439,34 @@ impl<'a> Dispatcher<'a> {
                 if !entries.is_empty() {
                     self.read_time = now.saturating_sub(self.call_started_at);
                 }
-                let has_old = entries.iter().any(|taken| self.target.age_limit.is_reached(taken.age));
-                entries.into_iter().for_each(|taken| self.read_ahead.add(taken, now));
-                if has_old {
-                    // They could otherwise be parked again before the next check.
-                    self.expire_ready_heads(now);
-                }
+                self.add_entries(entries, now);
                 (self.poll_interval < LEASE_RENEWAL_INTERVAL).then(|| now + self.poll_interval)
             }
         };
         self.poll_at = self.poll_at.or(poll_at);
         Ok(())
+    }
+
+    fn add_entries(&mut self, entries: Vec<Taken>, now: Duration) {
+        let (mut has_placeholder, mut has_old) = (false, false);
+        for mut taken in entries {
+            taken.age = self.target.held_keys.age(taken.place.order, taken.age, now);
+            has_placeholder |= placeholder::is_marked(&taken.history);
+            has_old |= self.target.age_limit.is_reached(taken.age);
+            self.read_ahead.add(taken, now);
+        }
+        if has_placeholder {
+            // Something has woken a held key, such as the command of an earlier version.
+            for entry in
+                self.read_ahead.extract_ready_heads(|head| placeholder::is_marked(&head.taken.history))
+            {
+                self.read_ahead.finish_head(entry.taken.place, Some(hold_key()));
+            }
+        }
+        if has_old {
+            // They could otherwise be parked again before the next check.
+            self.expire_ready_heads(now);
+        }
     }
 
     /// Waits for the store call and the deliveries in flight, then makes one attempt to store their results.
@@ -455,6 +484,7 @@ impl<'a> Dispatcher<'a> {
         let stored = store_verdicts(
             self.context,
             &self.target.queue,
+            self.dead_letters,
             self.read_ahead.take_verdicts(),
             SHUTDOWN_CALL_TIMEOUT,
         )
@@ -463,16 +493,18 @@ impl<'a> Dispatcher<'a> {
     }
 }
 
-/// Stores `verdicts`, and warns about those that were refused because another relay has taken over.
+/// Stores `dead_letters` and then `verdicts`. Warns about the verdicts that were refused because another relay has taken over.
 async fn store_verdicts(
     context: &RelayContext,
     queue: &QueueName,
+    dead_letters: &PendingDeadLetters,
     verdicts: Vec<(EntryLocation, Verdict)>,
     limit: Duration,
 ) -> Result<(), StoreError> {
     if verdicts.is_empty() {
         return Ok(());
     }
+    dead_letters.store(context, limit).await?;
     let applied = context.call(limit, context.queue()?.finish(queue, verdicts)).await?;
     let late = applied.iter().filter(|applied| !**applied).count();
     if late > 0 {

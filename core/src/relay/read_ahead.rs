@@ -176,7 +176,7 @@ impl ReadAhead {
         self.chains.values().flat_map(|chain| &chain.loaded).any(|entry| entry.taken.place.shard == shard)
     }
 
-    fn heads(&self) -> impl Iterator<Item = &LoadedEntry> {
+    pub(super) fn heads(&self) -> impl Iterator<Item = &LoadedEntry> {
         self.chains.values().filter_map(|chain| chain.loaded.front())
     }
 

@@ -101,11 +101,16 @@ impl Counters {
         health.queue_issue(QueueIssueKind::Stalled, &self.queue).clear();
     }
 
-    /// Publishes the queue statistics, and reports a health issue while the oldest message is older than
-    /// `stalled_after`.
-    pub(super) fn record_stats(&self, counts: &Counts, stalled_after: Option<Duration>, health: &HealthCell) {
+    /// Publishes the queue statistics, and reports a health issue while `oldest`, the age of the oldest message that
+    /// is not held, exceeds `stalled_after`.
+    pub(super) fn record_stats(
+        &self,
+        counts: &Counts,
+        oldest: Duration,
+        stalled_after: Option<Duration>,
+        health: &HealthCell,
+    ) {
         let queue = &self.queue;
-        let oldest = counts.oldest.unwrap_or_default();
         counts.export_gauges();
         let issue = health.queue_issue(QueueIssueKind::Stalled, queue);
         if stalled_after.is_some_and(|limit| oldest > limit) {

@@ -33,7 +33,7 @@ pub(crate) mod writes;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -79,6 +79,7 @@ struct State {
     workers: Mutex<HashMap<QueueName, Arc<()>>>,
     stopped_workers: Mutex<HashMap<QueueName, Arc<AtomicBool>>>,
     reported_orphans: Mutex<HashSet<QueueName>>,
+    is_unattended: AtomicBool,
 }
 
 /// The disk of an embedded store.
@@ -161,6 +162,15 @@ impl LocalState {
     /// Returns the unread queues that this process has warned about, so that several outboxes warn only once.
     pub(crate) fn reported_orphans(&self) -> MutexGuard<'_, HashSet<QueueName>> {
         self.0.reported_orphans.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that this process discards dead letters by itself, which shows that no operator looks after them.
+    pub(crate) fn set_unattended(&self) {
+        self.0.is_unattended.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_unattended(&self) -> bool {
+        self.0.is_unattended.load(Ordering::Relaxed)
     }
 
     /// Returns the signal through which producers wake the worker or relay that reads `queue`.

@@ -134,11 +134,14 @@ impl WebhookDestination {
         __private_default_max_age: einmal::defaults::WEBHOOK_MAX_AGE,
         backoff: Backoff { initial: Duration::from_secs(5), factor: 3.0, max: Duration::from_secs(6 * 3600) },
         stalled_after: None,
+        dead_letter_holds_key: true,
     };
 
     /// The default delivery policy for [customer endpoints](Self::to_endpoints): [`POLICY`](Self::POLICY) with 256
-    /// concurrent deliveries, because each slow endpoint occupies a slot before it is known to be slow.
-    pub const ENDPOINTS_POLICY: DeliveryPolicy = DeliveryPolicy { at_once: 256, ..Self::POLICY };
+    /// concurrent deliveries, because each slow endpoint occupies a slot before it is known to be slow. Their dead
+    /// letters never hold an ordering key.
+    pub const ENDPOINTS_POLICY: DeliveryPolicy =
+        DeliveryPolicy { at_once: 256, dead_letter_holds_key: false, ..Self::POLICY };
 
     async fn deliver_to_single(
         &self,

@@ -183,7 +183,8 @@ async fn missing_relay_is_logged_and_a_relay_emits_metrics_and_spans_without_con
     for (name, count) in [(names::RELAY_SENT, 1), (names::RELAY_FAILED, 5), (names::RELAY_BURIED, 1)] {
         assert_eq!(values[name], DebugValue::Counter(count), "{name}");
     }
-    for (name, value) in [(names::QUEUE_WAITING, 0.0), (names::QUEUE_DEAD, 1.0)] {
+    // The dead letter holds its key, so its placeholder waits.
+    for (name, value) in [(names::QUEUE_WAITING, 1.0), (names::QUEUE_DEAD, 1.0)] {
         assert_eq!(values[name], DebugValue::Gauge(value.into()), "{name}");
     }
 }

@@ -229,6 +229,12 @@ fn deliveries(page: &mut Page) {
         .row("at_once", format!("{}; SQS: {}; MQTT: {}", count(broker.at_once), sqs.at_once, mqtt.at_once));
     page.table("Webhooks")
         .row("at_once", format!("{}; customer endpoints: {}", webhook.at_once, endpoints.at_once));
+    let holds_key = |policy: DeliveryPolicy| either(policy.dead_letter_holds_key, "On", "Off");
+    for policy in [broker, sqs, mqtt] {
+        page.table("Brokers").row("dead_letter_holds_key", holds_key(policy));
+    }
+    let webhooks = format!("{}; customer endpoints: {}", holds_key(webhook), holds_key(endpoints));
+    page.table("Webhooks").row("dead_letter_holds_key", webhooks);
 
     for (column, policy) in [
         ("Brokers", broker),

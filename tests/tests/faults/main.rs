@@ -21,6 +21,7 @@ mod kill;
 mod proxy;
 mod pull;
 mod relay;
+mod relay_held_keys;
 mod shared_store;
 mod steps;
 mod store_outage;

@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use super::{
-    CANCELLED, EntryChange, Inspected, Kind, PLACEHOLDER, RetryAction, StoredEntry, UNSTOPPABLE, user_queue,
+    CANCELLED, EntryChange, Inspected, Kind, PLACEHOLDER, RetryAction, StoredEntry, UNSTOPPABLE,
+    unfenced_location, user_queue,
 };
 use crate::claim::{
-    ClaimAnswer, ClaimRequest, Failing, Fence, Phase, Record, Rules, SettleAnswer, Stage, Token, Transition,
+    ClaimAnswer, ClaimRequest, Failing, Phase, Record, Rules, SettleAnswer, Stage, Token, Transition,
 };
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
@@ -18,7 +19,7 @@ use crate::outcome::FailReason;
 use crate::policy::Policy;
 use crate::store::DedupStoreExt;
 use crate::store::queue::{
-    AmendRequest, Amendment, DelayEnd, EndDelayRequest, EntryLocation, NoteRequest, QueueName, Shard, Verdict,
+    AmendRequest, Amendment, DelayEnd, EndDelayRequest, NoteRequest, QueueName, Verdict,
 };
 use crate::store::system_tables::is_consumer_queue;
 
@@ -290,8 +291,6 @@ impl Operator {
         stored: &StoredEntry,
         verdict: Verdict,
     ) -> Result<(), StoreError> {
-        let shard = Shard { number: 0, fence: Fence::default() };
-        let location = EntryLocation { shard, number: stored.listed.number, order: stored.order() };
-        self.call(self.queue()?.finish_pooled(queue, vec![(location, verdict)])).await
+        self.call(self.queue()?.finish_pooled(queue, vec![(unfenced_location(stored), verdict)])).await
     }
 }

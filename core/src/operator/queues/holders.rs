@@ -1,11 +1,12 @@
 //! Names the dead letters that hold their keys, because only an operator can end such a wait.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::time::Duration;
 
-use super::{Retries, shell_word, user_queue};
+use super::blocked::BlockedScan;
+use super::{Retries, StoredEntry, key_in_queue, shell_word, user_queue};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::operator::{Operator, Result};
@@ -41,6 +42,14 @@ impl fmt::Display for Holder {
             "The dead letter {id:?} holds its key, and {waiting} behind it. Fix the cause and run `einmal redrive \
              {filter}`, or skip it with `einmal archive {filter}`."
         )
+    }
+}
+
+impl StoredEntry {
+    /// Returns the key by which operators name the dead letter, if this entry is its placeholder.
+    pub(super) fn holder_key(&self, queue: &QueueName) -> Option<DedupKey> {
+        self.is_placeholder()
+            .then(|| self.claimed_key.clone().or_else(|| key_in_queue(queue, &self.listed)))?
     }
 }
 
@@ -90,6 +99,19 @@ pub async fn sample_holders(operator: &Operator, queue: &str) -> Result<Vec<Stri
 }
 
 impl Operator {
+    /// Returns the [keys](StoredEntry::holder_key) of all dead letters of `queue` that hold an ordering key.
+    pub(in crate::operator) async fn holder_keys(
+        &self,
+        queue: &QueueName,
+    ) -> Result<HashSet<DedupKey>, StoreError> {
+        let mut keys = HashSet::new();
+        let mut scan = BlockedScan::unlimited(self, queue);
+        while let Some(page) = scan.next().await? {
+            keys.extend(page.iter().filter_map(|first| first.holder_key(queue)));
+        }
+        Ok(keys)
+    }
+
     /// Updates `known`, which has a summary of each dead letter of `queue` by its number. If the store can list numbers,
     /// only new dead letters are read.
     pub(crate) async fn refresh_dead_letters<T: Send>(

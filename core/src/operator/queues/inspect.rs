@@ -188,7 +188,8 @@ impl Operator {
             cancel_requested,
             can_cancel: kind.refusal_to_cancel(state).is_none() && !cancel_requested,
             can_run_now: is_changeable && (state == EntryState::Scheduled || is_relays_retry),
-            can_dead_letter: stored.is_for_destination() || is_changeable && can_fail,
+            can_dead_letter: stored.is_for_destination() && kind != Kind::Placeholder
+                || is_changeable && can_fail,
             dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
             held_by,
         };

@@ -294,8 +294,11 @@ impl Operator {
             |stored: &StoredEntry| id.is_some_and(|id| id.as_bytes() == stored.listed.id.as_bytes());
         // Only a queue of jobs has several scopes, which can use the same ID.
         let has_unique_id = |stored: &StoredEntry| is_consumer_queue(queue) || stored.key.is_none();
-        let is_certain =
-            |stored: &StoredEntry| has_handle(stored) || has_unique_id(stored) && stored.id() == name;
+        // A redriven outbox message has the ID of its placeholder, and the operator means the message.
+        let is_certain = |stored: &StoredEntry| {
+            (has_handle(stored) || has_unique_id(stored) && stored.id() == name)
+                && !stored.is_outbox_placeholder()
+        };
         let mut found = None;
         if let Some(order) = hint.and_then(|hint| hint.strip_prefix('k')?.parse().ok()) {
             found = self.first_entry(queue, order).await?.filter(has_handle);
@@ -315,7 +318,11 @@ impl Operator {
                     return Err(InvalidSetting::new("entry", problem).into());
                 }
                 // A job can be sent through the outbox twice, and the operator means the one that is retrying.
-                if !found.as_ref().is_some_and(StoredEntry::awaits_retry) {
+                let is_better = |first: &StoredEntry| {
+                    !stored.is_outbox_placeholder()
+                        && (first.is_outbox_placeholder() || !first.awaits_retry())
+                };
+                if found.as_ref().is_none_or(is_better) {
                     found = Some(stored);
                 }
             }

@@ -207,9 +207,6 @@ impl Retries {
         let Some(block) = entry.block else { return };
         let was_tried = error.is_some();
         let followers = block.followers;
-        if let Some(key) = entry.claimed_key.as_ref().filter(|_| entry.is_placeholder()) {
-            self.add_holder(Holder { key: key.clone(), followers });
-        }
         let mut is_unsubscribed = false;
         if let Some(name) = &entry.source {
             let new = || StoredSource::new(name, &entry.listed, block.delay.is_zero(), unsubscribed);
@@ -344,13 +341,14 @@ impl Operator {
     }
 
     /// Works like [`retries`](Self::retries) with a sample that is small enough for every worker to read regularly.
-    /// It leaves out failed outbox messages, which have health issues and metrics of their own.
+    /// It leaves out the outbox messages that wait for a retry, which have health issues and metrics of their own.
     pub(crate) async fn sample_retries(
         &self,
         all: &[Counts],
         queue: &QueueName,
     ) -> Result<Retries, StoreError> {
-        self.summarize(all, queue, BlockedScan::for_report(self, queue), |entry| entry.key.is_some()).await
+        let is_counted = |entry: &StoredEntry| entry.key.is_some() || entry.is_placeholder();
+        self.summarize(all, queue, BlockedScan::for_report(self, queue), is_counted).await
     }
 
     async fn summarize(
@@ -373,6 +371,9 @@ impl Operator {
                 retries.counts.is_destination |= group.is_some() && entry.is_for_destination();
                 retries.add_head(&entry, group.as_ref().map(|(_, error)| error), &unsubscribed);
                 let (Some((id, error)), Some(block)) = (group, entry.block) else { continue };
+                if let Some(key) = entry.holder_key(queue) {
+                    retries.add_holder(Holder { key, followers: block.followers });
+                }
                 let since = self.now_minus(entry.listed.age);
                 let due_at = self.now().after(block.delay);
                 // If only one host or tenant fails, the group names it.

@@ -111,10 +111,10 @@ impl Operator {
         let queue = user_queue(queue)?;
         match self.find_entry(&queue, entry).await? {
             None => Ok(EntryChange::NotFound),
+            Some(Inspected { kind: Kind::Placeholder, .. }) => Ok(EntryChange::Refused(PLACEHOLDER)),
             Some(inspected) if inspected.stored.is_for_destination() => {
                 self.audit_and_cancel(&queue, &inspected, RetryAction::DeadLetter.name(), actor).await
             }
-            Some(Inspected { kind: Kind::Placeholder, .. }) => Ok(EntryChange::Refused(PLACEHOLDER)),
             Some(Inspected { entry, .. }) if entry.state == EntryState::Running => {
                 Ok(EntryChange::Refused("it is running; try again if that attempt fails"))
             }

@@ -51,6 +51,7 @@ mod rebuild;
 mod recover;
 mod relay;
 mod relay_faults;
+mod relay_held_keys;
 mod single_write;
 mod split_events;
 mod stalls;

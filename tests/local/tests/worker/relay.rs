@@ -61,7 +61,8 @@ async fn local_send_wakes_the_relay_and_an_idle_relay_polls_once_a_second() {
 
 #[tokio::test]
 async fn failing_message_blocks_only_its_key_until_it_is_dead_lettered() {
-    let (clock, store, destination) = setup();
+    let (clock, store, mut destination) = setup();
+    destination.policy.dead_letter_holds_key = false;
     destination.respond_with(|text| match text {
         "a-1" => Err(Undelivered::failed("too\nlarge")),
         "c-1" => Err(Undelivered::rejected("gone")),

@@ -1,6 +1,6 @@
 //! Tests of `dead_letter_holds_key`.
 
-use einmal::__private::describe_holders;
+use einmal::__private::{describe_holders, describe_overtaken};
 use einmal::jobs::Enqueued;
 use einmal::operator::{Decided, Decision, RetryAction};
 use einmal_test_support::logs::TraceCapture;
@@ -180,5 +180,18 @@ async fn settings_that_can_hold_no_key_are_refused() {
         world.jobs.worker().durable_retries(holding()).dead_letters(Some(elsewhere)),
     ] {
         assert_eq!(builder.handle(world.handler()).unwrap_err().field(), "dead_letter_holds_key");
+    }
+}
+
+#[tokio::test]
+async fn preview_warns_of_newer_messages_unless_the_dead_letter_holds_its_key() {
+    for holds_key in [true, false] {
+        let world = World::new();
+        world.fail("a1", REJECT);
+        world.enqueue("a1 a2").await;
+        let _worker = world.job_worker(DurableRetries::default().dead_letter_holds_key(holds_key));
+        world.done_after(10).await;
+        let warning = describe_overtaken(&world.operator, &world.dead_letters().await).await.unwrap();
+        assert_eq!(warning.is_none(), holds_key, "{warning:?}");
     }
 }
