@@ -13,6 +13,17 @@ use serde_json::json;
 use super::{TestWorker, assert_contains, expect_exit};
 
 #[test]
+fn preview_warns_of_newer_messages_only_for_a_dead_letter_with_a_key() {
+    let mut worker = TestWorker::with_dead_letters(&["a-1"]);
+    assert!(!worker.expect_exit(0, "redrive --dry-run").contains("newer messages"));
+    worker.deliver_record("a-2", "ada", "{}");
+    assert_contains(
+        &worker.expect_exit(0, "redrive --dry-run"),
+        &["1 dead letter does not hold its ordering key"],
+    );
+}
+
+#[test]
 fn dry_run_writes_nothing_and_predicts_the_redrive() {
     let mut worker = TestWorker::with_dead_letters(&["a-1", "a-2", "a-3", ""]);
     worker.fix();
@@ -26,7 +37,7 @@ fn dry_run_writes_nothing_and_predicts_the_redrive() {
     let before = log();
     assert_contains(
         &worker.expect_exit(0, "redrive --dry-run"),
-        &[&worker.address, "2 will run", "1 will be removed without running", "runs after"],
+        &[&worker.address, "2 will run", "1 will be removed without running"],
     );
     let preview = worker.json(0, "redrive --dry-run");
     assert_contains(&worker.expect_exit(2, "redrive"), &["pass --yes"]);
