@@ -18,7 +18,7 @@ use crate::store::queued_entry::EntryKind;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::pipeline::PendingOutcome;
-use crate::worker::stored::handover::hand_over;
+use crate::worker::stored::handover::{hand_over, hold_key};
 use crate::worker::wait::offload::offload_delay;
 
 /// Why the head of a lane is not finished.
@@ -194,7 +194,17 @@ impl Lane<'_> {
                 }
                 pipeline.push(PendingOutcome::new(completion, item));
             }
-            Handled::Decided(Disposition::Settle(settled)) if !shared.needs_placeholder(&settled) => {
+            Handled::Decided(Disposition::Settle(mut settled)) => {
+                // Ending the turn for this would discard the results that a batch has left for the other keys.
+                if shared.needs_placeholder(&settled) {
+                    if !pipeline.drain_to(0).await {
+                        return Some(Blocked::Waiting(Disposition::Settle(settled)));
+                    }
+                    settled = match Box::pin(hold_key(shared, head, settled)).await {
+                        Disposition::Settle(settled) => settled,
+                        wait_reason => return Some(Blocked::Waiting(wait_reason)),
+                    };
+                }
                 streak.record_settled(&settled);
                 deliveries.pop_front()?.settle(&settled);
             }

@@ -6,7 +6,6 @@ use async_trait::async_trait;
 use einmal::outbox::Bound;
 use einmal::worker::{DurableRetries, Lanes, WorkerBuilder};
 use einmal::{Context, Failure, FjallConfig, FjallStore, FjallTx, Policy, Reply, TxHandler};
-use einmal_test_support::logs::TraceCapture;
 
 use super::fixture::{Scene, push, record};
 use crate::common::controlled::{Rig, assert_degraded};
@@ -36,14 +35,17 @@ async fn store_on_disk_takes_messages_over_by_default_also_from_a_shared_transac
 }
 
 #[tokio::test]
-async fn store_that_can_lose_messages_leaves_them_in_the_broker_and_names_the_setting() {
-    let (scene, logs) = (Scene::failing("a1"), TraceCapture::start());
+async fn store_that_can_lose_messages_leaves_them_in_the_broker_until_their_deadline() {
+    let scene = Scene::failing("a1");
     let mut running = scene.start(with_defaults(&scene));
     push(&mut running, "a1").await;
+    scene.rig.wait(600 * SECOND).await;
+    assert!(scene.rig.calls.count("a1") > 5);
     assert_eq!((scene.stored().await, running.source.settled().len()), (0, 0));
-    assert_eq!(logs.messages("durable_retries(DurableRetries::default())").len(), 1);
-    let outage = "with the default settings an outage of more than about five minutes dead-letters";
-    assert_eq!(logs.messages(outage).len(), 1);
+    assert_degraded(&running, &["waits in place", "the store is not durable"]);
+    scene.heal().await;
+    drive(&scene.rig.clock, running.source.wait_all()).await;
+    assert_eq!(scene.done(), "a1");
 }
 
 #[tokio::test]

@@ -58,11 +58,11 @@ async fn imported_dead_letters_run_in_order_if_their_consumer_has_one() {
 }
 
 #[tokio::test]
-async fn failing_redrive_does_not_delay_live_jobs_of_its_key() {
+async fn failing_redrive_does_not_delay_live_jobs_of_a_key_that_is_not_held() {
     let world = World::new();
     world.fail("a1", REJECT);
     world.enqueue("a1").await;
-    let _worker = world.job_worker(DurableRetries::default());
+    let _worker = world.job_worker(DurableRetries::default().dead_letter_holds_key(false));
     world.done_after(1).await;
     world.fail("a1", || Failure::retry_after(60 * SECOND));
     assert!(world.jobs.redrive(&world.jobs.dead_letters(1).await.unwrap()[0]).await.unwrap());

@@ -116,7 +116,7 @@ async fn dead_letter_that_is_too_large_for_the_broker_goes_to_the_store() {
     let test = Fixture::new();
     test.broker.state().refuses_dead_letters = true;
     test.publish("fails:1", 1);
-    let _running = test.start(test.builder());
+    let _running = test.start(test.builder().durable_retries(None));
     test.until_empty().await;
     assert_eq!(test.operator().dead_letters(&Filter::default(), 100).await.unwrap().len(), 1);
 }
