@@ -138,7 +138,7 @@ impl<K: Source> Consumer<K> {
     ///
     /// By default, a message waits in the store only if that is durable, and otherwise at its broker. This call makes it
     /// wait in any store, which then holds its only copy. With [`strict_partition_order`](Self::strict_partition_order),
-    /// and from a FIFO queue on a shared store, it stays at its broker regardless.
+    /// it stays at its broker regardless, and so does one from a FIFO queue unless the store is a durable embedded one.
     ///
     /// Without them, a message gets five [attempts](Self::policy), and the [circuit breaker](Self::circuit_breaker) is on.
     pub fn durable_retries(self, retries: impl Into<Option<DurableRetries>>) -> Self {

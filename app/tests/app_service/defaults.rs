@@ -49,7 +49,11 @@ async fn second_policy_adds_to_the_first() {
     })
     .await;
     assert_count(&log, "time_limit=1h max_attempts=7", 3);
-    assert_count(&log, "circuit_breaker=false durable_retries=true max_age=18h retention=8d", 1);
+    assert_count(
+        &log,
+        "circuit_breaker=false durable_retries=true retries_wait_in=store max_age=18h retention=8d",
+        1,
+    );
     assert_count(&log, "no effect", 0);
 }
 

@@ -146,6 +146,10 @@ fn ids(offsets: impl IntoIterator<Item = i64>) -> Vec<String> {
     offsets.into_iter().map(|offset| record(offset).position().to_string()).collect()
 }
 
+fn five_attempts(payments: Loop) -> Loop {
+    payments.durable_retries(None)
+}
+
 async fn process_within_poll_interval(ledger: &Processor, id: &str) {
     timeout(POLL_INTERVAL, ledger.process(payment(id))).await.unwrap().unwrap();
 }
@@ -168,7 +172,7 @@ async fn duplicate_does_not_run_and_its_outcome_is_purged_while_the_loop_is_idle
 #[tokio::test(start_paused = true)]
 async fn hanging_message_is_dead_lettered_within_the_poll_interval_and_can_be_redriven() {
     let rig = Rig::new(Behaviour::Hang);
-    let (_running, ledger) = rig.start(|payments| payments);
+    let (_running, ledger) = rig.start(five_attempts);
     process_within_poll_interval(&ledger, "a").await;
     assert_eq!((rig.runs().len(), rig.dead_letters().await.len()), (5, 1));
 
@@ -184,7 +188,7 @@ async fn hanging_message_is_dead_lettered_within_the_poll_interval_and_can_be_re
 #[tokio::test(start_paused = true)]
 async fn consecutive_poison_messages_open_the_breaker_and_each_ends_within_the_poll_interval() {
     let rig = Rig::new(Behaviour::Fail);
-    let (_running, ledger) = rig.start(|payments| payments);
+    let (_running, ledger) = rig.start(five_attempts);
     for id in ["a", "b", "c"] {
         process_within_poll_interval(&ledger, id).await;
     }
@@ -193,10 +197,21 @@ async fn consecutive_poison_messages_open_the_breaker_and_each_ends_within_the_p
 }
 
 #[tokio::test(start_paused = true)]
+async fn failing_message_outlasts_an_outage_in_place_if_the_store_is_not_durable() {
+    let rig = Rig::new(Behaviour::Fail);
+    let (_running, ledger) = rig.start(|payments| payments);
+    let mut call = Box::pin(ledger.process(payment("a")));
+    timeout(12 * POLL_INTERVAL, &mut call).await.unwrap_err();
+    rig.fix();
+    timeout(3 * POLL_INTERVAL, call).await.unwrap().unwrap();
+    assert!(rig.runs().len() > 5 && rig.dead_letters().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn attempts_add_up_across_restarts() {
     let rig = Rig::new(Behaviour::Fail);
     for attempt in 1..=5 {
-        let (running, ledger) = rig.start(|payments| payments);
+        let (running, ledger) = rig.start(five_attempts);
         let (result, ()) = tokio::join!(ledger.process(payment("a")), async {
             until("the attempt", POLL_INTERVAL, || rig.runs().len() == attempt).await;
             running.stop().await.unwrap();
@@ -225,7 +240,7 @@ async fn claim_of_a_killed_loop_blocks_the_next_for_ten_seconds() {
 async fn cancelled_call_lets_its_attempt_finish_and_starts_no_other() {
     for (behaviour, total_runs) in [(Behaviour::Succeed, 1), (Behaviour::Fail, 5), (Behaviour::Hang, 5)] {
         let rig = Rig::new(behaviour);
-        let (_running, ledger) = rig.start(|payments| payments);
+        let (_running, ledger) = rig.start(five_attempts);
         timeout(SECOND / 2, ledger.process(payment("a"))).await.unwrap_err();
         sleep(60 * SECOND).await;
         assert_eq!(rig.runs().len(), 1);
@@ -293,7 +308,7 @@ async fn events_of_a_message_and_concurrent_calls_keep_their_order_behind_a_retr
 #[tokio::test(start_paused = true)]
 async fn send_is_refused_without_a_destination_and_relayed_with_one() {
     let (rig, sent) = (Rig::new(Behaviour::Send), Collect::default());
-    let (running, ledger) = rig.start(|payments| payments);
+    let (running, ledger) = rig.start(five_attempts);
     process_within_poll_interval(&ledger, "a").await;
     let error = rig.dead_letters().await[0].error.clone().unwrap();
     assert!(error.contains("call `destination`"), "{error}");

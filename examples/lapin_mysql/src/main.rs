@@ -47,7 +47,8 @@ async fn main() -> Result<()> {
     sqlx::query(schema).execute(&pool).await?;
     einmal_app::step_table::create(&pool).await?;
     let (payments, ledger) = Consumer::from_loop("ledger");
-    let payments = payments.id_at("/id");
+    // Without `unordered`, the whole queue would wait behind a failing payment.
+    let payments = payments.id_at("/id").unordered();
     // The directory must persist. Several replicas need a shared store instead.
     let service = Service::builder(store::sled("ledger-store").await?);
     let (_, running) = service.consume(payments, handler(handle).with_state(pool)).start().await?;

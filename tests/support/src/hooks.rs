@@ -122,6 +122,24 @@ impl<H: Hooks> DedupStore for Hooked<H> {
     }
 }
 
+/// Makes a store in memory count as one that replicas share and that is not durable, as many Redis servers are.
+#[derive(Debug)]
+pub struct Shared(pub einmal::MemoryStore);
+
+impl Hooks for Shared {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.0
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.0.capabilities().shared(true)
+    }
+
+    fn queue(&self) -> Option<&dyn QueueStore> {
+        self.0.queue()
+    }
+}
+
 /// Gives a [`Hooked`] store the transactions of the store that it wraps.
 #[async_trait]
 pub trait TxHooks: Hooks {

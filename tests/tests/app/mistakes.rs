@@ -55,7 +55,11 @@ async fn correct_service_is_silent(site: &mut Site) {
         return old.stop_with(&[]);
     }
     let mut new = site.start(&order);
-    old.until("has_others=true");
+    if order.is_empty() {
+        old.until("has_others=true")
+    } else {
+        new.until("stands by")
+    };
     old.stop_with(&[]);
     new.until(&site.send().await);
     new.until_alone();
@@ -131,10 +135,13 @@ async fn replicas(site: &mut Site) {
     assert_eq!(count(&warnings, "out of order"), 0);
 }
 
+/// The second replica is unordered, so it does not ask for the lease.
 async fn ordered_replicas(site: &mut Site) {
-    let (mut first, second) = (site.start(&[OrderAll]), site.start(&[OrderAll]));
+    let mut first = site.start(&[OrderAll]);
+    first.until("consuming the queue");
+    let second = site.start(&[]);
     first.outlast_rollout();
-    first.until("run one replica and stop it before its replacement starts");
+    first.until("stop the consumers that don't share");
     first.until("x-single-active-consumer");
     first.until_issues(1);
     second.stop_with(&[]);

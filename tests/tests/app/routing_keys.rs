@@ -34,13 +34,15 @@ async fn retry_and_redrive(uses_delay_queue: bool) {
     let Some(url) = address_or_skip(Server::RabbitMq, "routing_keys") else { return };
     let (name, folder, runs) = (unique_name(), tempfile::tempdir().unwrap(), Runs::default());
     let consumer = RabbitMq::new(&url).queue(&name).declare().bind(&name, "order.*");
-    let mut consumer = consumer.declare_exchange(&name, ExchangeKind::Topic).order_by_header("account");
+    let mut consumer = consumer.declare_exchange(&name, ExchangeKind::Topic);
     if uses_delay_queue {
         let policy = Policy::builder().max_wait(DELAY / 3).build().unwrap();
         consumer = consumer
             .durable_retries(None)
             .policy(policy)
             .configure_client(|config| config.delays(Delays::new([DELAY])));
+    } else {
+        consumer = consumer.order_by_header("account");
     }
     let router = Router::by_routing_key().route("order.placed", handler(fail_twice).with_state(runs.clone()));
     let store = store::sled(&folder).await.unwrap();

@@ -7,7 +7,7 @@ mod values;
 use einmal::defaults::RETRY_DEADLINE;
 use einmal::outbox::Outbox;
 use einmal::relay::{DeliveryPolicy, Destination};
-use einmal::worker::{CircuitBreaker, DurableRetries};
+use einmal::worker::DurableRetries;
 use einmal::{FjallConfig, InboxMode, MemoryStore, Mode, Policy, SledConfig};
 use einmal_amqp::AmqpConfig;
 use einmal_app::{Bytes, Consumer, Jobs, Service, handler};

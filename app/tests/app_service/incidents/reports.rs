@@ -324,7 +324,7 @@ async fn empty_key_is_named_and_holds_no_new_messages_under_order_by_key() {
         sleep(SECOND).await;
         (1..10).for_each(|id| shop.send(id, "", false));
         sleep(34 * SECOND).await;
-        assert_says(&replica.health(), &["9 held", r#"the empty key of "payments""#, "`order_by_key()`"]);
+        assert_says(&replica.health(), &["9 held", r#"of "payments" that have no key, or an empty one"#]);
         replica.stop().await;
         let replica = shop.start("payments", |ledger| ledger.order_by_key()).await;
         (10..20).for_each(|id| shop.send(id, "", false));
@@ -335,7 +335,7 @@ async fn empty_key_is_named_and_holds_no_new_messages_under_order_by_key() {
             einmal::__private::release_held(&shop.operator, QUEUE, &ada()).await.unwrap();
             sleep(40 * SECOND).await;
             assert_eq!(shop.done.lock().unwrap().len(), 19);
-            assert!(!replica.health().contains("empty key"), "{}", replica.health());
+            assert!(!replica.health().contains("an empty one"), "{}", replica.health());
         }
         shop.dead_letter_all().await;
         shop.assert_recovers(replica, 19).await;

@@ -80,7 +80,7 @@ async fn message_whose_attempt_succeeds_after_the_cancellation_is_not_submitted_
 #[tokio::test(start_paused = true)]
 async fn cancelled_poison_message_is_dead_lettered_before_a_later_call_returns() {
     let rig = Rig::new(Behaviour::Fail);
-    let (_running, ledger) = rig.start(|payments| payments.circuit_breaker(None));
+    let (_running, ledger) = rig.start(|payments| super::five_attempts(payments).circuit_breaker(None));
     cancel(&ledger, record(1)).await;
     finish(&ledger, record(2)).await;
     assert_eq!((rig.runs(), rig.dead_letters().await.len()), (ids([1, 1, 1, 1, 1, 2, 2, 2, 2, 2]), 2));

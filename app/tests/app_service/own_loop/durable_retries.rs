@@ -99,21 +99,22 @@ async fn key_that_another_replica_has_blocked_is_held_when_the_partition_returns
 }
 
 #[tokio::test(start_paused = true)]
-async fn routing_key_is_held_only_where_the_rabbitmq_consumer_holds_it() {
-    let cases: [(Configure, _, _); 6] = [
-        (durable, "payments", false),
-        (durable, "payment.created", false),
-        (by_key, "payments", false),
-        (by_key, "", false),
-        (by_key, "account.7", true),
-        (|consumer| durable(consumer).configure(|builder| builder.lanes(Lanes::Key)), "account.7", true),
+async fn messages_of_a_queue_share_one_key_unless_they_have_their_own_or_no_order() {
+    let cases: [(Configure, _, _); 7] = [
+        (durable, ["payments", "payments"], true),
+        (durable, ["payment.created", "payment.refunded"], true),
+        (by_key, ["payments", ""], true),
+        (by_key, ["account.7", "account.7"], true),
+        (by_key, ["account.7", "account.8"], false),
+        (|consumer| durable(consumer).configure(|builder| builder.lanes(Lanes::Key)), ["a", "a"], true),
+        (|consumer| durable(consumer).unordered(), ["payments", "payments"], false),
     ];
-    for (configure, routing_key, is_held) in cases {
+    for (configure, [first, second], is_held) in cases {
         let rig = Rig::new(Behaviour::FailBad);
         let (_running, ledger) = rig.start(configure);
-        pass(&ledger, in_queue(0), routing_key, "bad").await;
-        pass(&ledger, in_queue(1), routing_key, "next").await;
-        assert_eq!(rig.has_run("next"), !is_held, "{routing_key:?}");
+        pass(&ledger, in_queue(0), first, "bad").await;
+        pass(&ledger, in_queue(1), second, "next").await;
+        assert_eq!(rig.has_run("next"), !is_held, "{first:?} {second:?}");
     }
 }
 

@@ -109,7 +109,7 @@ async fn concurrency_that_the_default_order_defeats_is_reported_with_a_remedy_th
     }
     assert_eq!(run(Loop::order_by_key, keyed).await, (1, vec![]));
     assert_eq!(run(|payments| payments.unordered(), work).await, (1, vec![]));
-    assert_eq!(run(by_key, work).await, (1, vec![]));
+    assert_eq!(run(by_key, work).await, (32, vec![]));
     assert_eq!(run(|payments| payments, spread).await, (1, vec![]));
     assert_eq!(run(Loop::strict_partition_order, keyed).await, (32, vec![]));
 }

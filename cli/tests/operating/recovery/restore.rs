@@ -136,7 +136,7 @@ async fn book_on_mysql(
 async fn step_with_a_separate_store_recovers_from_a_restore() {
     let Some(shop) = Shop::new().await else { return };
     let Some((_server, pool)) = start_mysql().await else { return };
-    let (folder, is_fixed) = (server_folder().unwrap(), Arc::<AtomicBool>::default());
+    let (folder, is_fixed) = (tempfile::tempdir().unwrap(), Arc::<AtomicBool>::default());
     let address = folder.path().join("store").display().to_string();
     let execute = async |sql: &str| _ = sqlx::raw_sql(sql).execute(&pool).await.unwrap();
     let rows = async || {
@@ -185,7 +185,7 @@ async fn step_with_a_separate_store_recovers_from_a_restore() {
         for key in serde_json::from_str::<Vec<Value>>(&listed).unwrap() {
             let id = key["id"].as_str().unwrap().to_owned();
             if einmal(&address, &page_command("get", &id)).contains("book: done") && !restored.contains(&id) {
-                if state == "released" {
+                if matches!(state, "failed" | "released") {
                     einmal(&address, &format!("{} --yes", page_command("queue dead-letter", "")));
                 }
                 einmal(&address, &format!("{} --yes", page_command("forget", &id)));

@@ -108,7 +108,6 @@ fn retrying_messages_are_listed_dead_lettered_erased_and_retried() {
         shows("queue list orders", &["held by tax-1001", "scheduled"]);
         shows("get good-a", &["held by tax-1001"]);
         shows("get mail", &["the queue consumer:orders", "<b>refused"]);
-        shows("doctor", &["only copy"]);
         let group = test.json(0, "queue retries orders")[0]["groups"][0].clone();
         assert_eq!([&group["count"], &group["held"]], [2, 1]);
         let group = format!("orders --group {}", group["id"].as_str().unwrap());

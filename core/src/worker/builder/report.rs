@@ -62,7 +62,7 @@ impl WorkerReport {
             rate_limit = settings.control.rate.map_or_else(|| "off".to_owned(), RateLimit::describe),
             circuit_breaker = retries.breaker.is_some(),
             durable_retries = retries.durable.is_some(),
-            retries_wait_in = if retries.waits_in_store() || self.is_for_jobs() { "store" } else { "broker" },
+            retries_wait_in = %if retries.waits_in_store() || self.is_for_jobs() { "store" } else { "broker" },
             max_age = (limits.deadline != Duration::MAX).then(|| display(in_largest_unit(limits.deadline))),
             retention = %in_largest_unit(rules.retention),
             time_limit = %in_largest_unit(policy.time_limit()),

@@ -108,7 +108,7 @@ impl Takeover {
             let now = consumer.now();
             let is_over = now >= *self.ends_at.get_or_insert(now + subscription.deadline + PROBE_INTERVAL);
             let count = max.min(missing).min(capacity).min(subscription.max_batch);
-            let (messages, at) = request(consumer, count, Duration::ZERO, &closing).await?;
+            let (messages, at) = request(consumer, count, Duration::ZERO, closing).await?;
             let has_more = messages.last().is_some_and(|last| is_redelivered(&last.delivery));
             self.held_back.extend(sender.register(messages, at).await);
             max = if has_more { max.saturating_mul(2) } else { 1 };

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::__private::ReaderLease;
-use einmal::store::queue::QueueStore;
 use einmal::worker::{PauseSwitch, WorkerBuilder, WorkerConfig};
-use einmal::{Capabilities, Context, DedupStore, Failure, MemoryStore};
-use einmal_test_support::hooks::{Hooked, Hooks};
+use einmal::{Context, Failure, MemoryStore};
+use einmal_test_support::hooks::{Hooked, Shared};
 use einmal_test_support::worker::controlled::Rig;
 use einmal_testkit::{Fault, Faults, FaultyStore};
 use rand::rngs::StdRng;
@@ -21,23 +20,6 @@ const TICK: Duration = Duration::from_millis(100);
 /// A quarter of the default lease.
 const TIME_TO_RETURN: Duration = Duration::from_secs(3);
 
-#[derive(Debug)]
-struct SharedStore(MemoryStore);
-
-impl Hooks for SharedStore {
-    fn wrapped(&self) -> &dyn DedupStore {
-        &self.0
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.0.capabilities().shared(true)
-    }
-
-    fn queue(&self) -> Option<&dyn QueueStore> {
-        self.0.queue()
-    }
-}
-
 struct Replica {
     lease: Arc<ReaderLease>,
     faults: Faults,
@@ -47,7 +29,7 @@ struct Replica {
 
 impl Replica {
     fn start(rig: &Rig, store: &MemoryStore) -> Self {
-        let store = FaultyStore::new(Hooked(SharedStore(store.clone())));
+        let store = FaultyStore::new(Hooked(Shared(store.clone())));
         let faults = store.faults();
         let builder = WorkerBuilder::new(rig.clone(), WorkerConfig::default()).order_by_key();
         let pause = PauseSwitch::default();

@@ -107,9 +107,6 @@ impl Setup {
             if self.has(Choice::IdHeader) { consumer.id_header("id") } else { consumer.id_at("/id") };
         let consumer = if self.has(Choice::OrderByKey) { consumer.order_by_key() } else { consumer };
         let consumer = if self.has(Choice::OrderAll) { consumer.strict_partition_order() } else { consumer };
-        // The other stores ask for this choice, because they can lose a waiting message.
-        let is_embedded = matches!(self.store.0, Store::Sled | Store::Fjall);
-        let consumer = if is_embedded { consumer } else { consumer.durable_retries(None) };
         Service::builder(store).consume(consumer, handler(print))
     }
 }

@@ -49,6 +49,11 @@ impl Source {
         matches!(self, Self::Kafka | Self::RabbitMq | Self::Nats | Self::Sqs | Self::Mqtt)
     }
 
+    /// Returns whether the program asks for order, so that a dead letter holds its key.
+    pub(super) const fn asks_for_order(self) -> bool {
+        matches!(self, Self::Kafka | Self::Accept | Self::Jobs)
+    }
+
     pub(super) const fn orders_by_key(self) -> bool {
         matches!(self, Self::Kafka | Self::Mqtt | Self::KafkaLoop | Self::Accept | Self::Jobs)
     }
@@ -74,6 +79,9 @@ impl Deployment {
             Source::KafkaLoop | Source::RabbitLoop => {
                 let (consumer, processor) = Consumer::from_loop(self.name);
                 let consumer = consumer.durable_retries(DurableRetries::default());
+                // By default, the messages of a queue would all wait for each other.
+                let consumer =
+                    if self.source == Source::RabbitLoop { consumer.unordered() } else { consumer };
                 let convert = if self.source == Source::KafkaLoop { kafka_record } else { amqp_message };
                 let process: Offer = Arc::new(move |offset, message| {
                     let call = processor.process(convert(offset, &message));

@@ -72,10 +72,10 @@ async fn health_names_the_key_that_fills_the_prefetch() {
     let consumer =
         RabbitMq::new(&queue.address).queue(&queue.name).id_at("/id").order_by_field("/key").prefetch(4);
     let fails = handler(async || Err::<(), _>(anyhow::anyhow!("connection refused")));
-    let (_, running) =
+    let (service, running) =
         Service::builder(MemoryStore::default()).consume(consumer, fails).start().await.unwrap();
     let names_cause =
         |reason: &String| reason.contains("fill the prefetch") && reason.contains("durable store");
-    until_async("the health issue", TIMEOUT, async || running.health().reasons.iter().any(names_cause)).await;
+    until_async("the health issue", TIMEOUT, async || service.health().reasons.iter().any(names_cause)).await;
     running.run_until(async {}).await.unwrap();
 }

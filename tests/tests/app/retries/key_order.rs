@@ -4,19 +4,14 @@ use std::sync::{Arc, Mutex};
 
 use einmal::worker::Limits;
 use einmal::{DedupStore, SledStore};
-use einmal_amqp::Queues;
-use einmal_app::nats::async_nats::{self, jetstream};
-use einmal_app::{
-    CancellationToken, Consumer, Json, Nats, RabbitMq, Service, Source, Sqs, State, handler, store,
-};
-use einmal_services::{nats, sqs};
-use einmal_tests::amqp::Queue;
+use einmal_app::{CancellationToken, Consumer, Json, Service, Source, Sqs, State, handler, store};
+use einmal_services::sqs;
 use einmal_tests::kafka::{CustomRecord, Topic};
 
 use super::{
     KEYS, PARTITIONS, by_key, id_and_key, kafka_consumer, produce, until_committed, until_count, waiting,
 };
-use crate::common::{Running, TIMEOUT};
+use crate::common::Running;
 
 #[derive(Default)]
 struct Calls {
@@ -119,31 +114,6 @@ async fn assert_unordered(consumer: Consumer<impl Source>) {
     assert_eq!(by_key(dependency.until_done(8).await), by_key(2..10));
     dependency.responds.cancel();
     running.stop().await.unwrap();
-}
-
-#[tokio::test]
-async fn queues_name_is_no_key_on_rabbitmq() {
-    let Some(queue) = Queue::for_test("by-key", Queues::quorum()).await.unwrap() else { return };
-    for (id, unused_header) in (0..10).map(id_and_key) {
-        queue.send_keyed(id, unused_header).await.unwrap();
-    }
-    assert_unordered(RabbitMq::new(&queue.address).subscribe(&queue.name, "ledger")).await;
-}
-
-#[tokio::test]
-async fn streams_name_is_no_key_on_nats() {
-    let Some(program) = nats::program_or_skip() else { return };
-    let server = nats::Server::start(&program, "").unwrap();
-    let mut client = jetstream::new(async_nats::connect(server.address()).await.unwrap());
-    client.set_timeout(TIMEOUT);
-    let stream = jetstream::stream::Config { subjects: vec!["events".into()], .."EVENTS".into() };
-    client.create_stream(stream).await.unwrap();
-    for (id, _) in (0..10).map(id_and_key) {
-        let mut headers = async_nats::HeaderMap::new();
-        headers.insert("message-id", id.as_str());
-        client.publish_with_headers("events", headers, id.into()).await.unwrap().await.unwrap();
-    }
-    assert_unordered(Nats::new(server.address()).subscribe("EVENTS", "ledger")).await;
 }
 
 #[tokio::test]

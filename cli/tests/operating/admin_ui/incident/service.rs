@@ -140,7 +140,7 @@ fn worker(
         std::future::ready(charge(order, minutes_ago, is_down, &mut runs.lock().unwrap()))
     };
     // All failures of the past hour are permanent, so only the live worker has anything to retry.
-    let retries = (minutes_ago == 0).then(DurableRetries::default);
+    let retries = (minutes_ago == 0).then(|| DurableRetries::default().dead_letter_holds_key(false));
     WorkerBuilder::new(Payments, WorkerConfig::default())
         .order_by_key()
         .durable_retries(retries)

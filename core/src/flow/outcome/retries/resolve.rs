@@ -197,8 +197,8 @@ fn storing(overtake: bool, choices: &RetryChoices, runner: Runner, store: &Store
         if store.has_ordered_queue && outlives_worker { Storing::NearLimit } else { Storing::Never };
     match runner {
         Runner::Jobs => Storing::Always,
-        // Another worker could get the later messages of a key, and would not know that it is held.
-        Runner::FifoConsumer if store.is_shared && !overtake => Storing::Never,
+        // Another worker, or the next one, could get the later messages of a key, and would not know that it is held.
+        Runner::FifoConsumer if (store.is_shared || !store.is_persistent) && !overtake => Storing::Never,
         _ if choices.is_strict => at_broker,
         _ if choices.durable.is_some() => Storing::Always,
         Runner::ReplyingConsumer => at_broker,

@@ -2,6 +2,7 @@
 
 use einmal::claim::Phase;
 use einmal::operator::{Actor, Filter, RedriveOptions};
+use einmal_test_support::hooks::{Hooked, Shared};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -191,5 +192,23 @@ async fn backup_is_redriven_if_its_id_includes_the_queue() {
         test.redrive().await;
         test.wait(10 * SECOND).await;
         assert_eq!(test.stop(running).await.ran_ok, u64::from(!is_stuck));
+    }
+}
+
+#[tokio::test]
+async fn failing_message_moves_near_its_limit_only_into_a_store_that_outlives_the_worker() {
+    for is_shared in [true, false] {
+        let test = Fixture::with_limit(6);
+        let store = MemoryStore::new(MemoryConfig::default(), test.clock.shared());
+        test.publish("fails:60", 1);
+        let _running = match is_shared {
+            true => test.start_on(Hooked(Shared(store.clone())), test.builder()),
+            false => test.start_on(store.clone(), test.builder()),
+        };
+        test.until(|| test.runs.count("fails:60-0") == 8).await;
+        let queues = store.queue().unwrap().look().await.unwrap();
+        let stored: u64 = queues.iter().map(|counts| counts.waiting).sum();
+        let at_broker = test.broker.state().messages.len();
+        assert_eq!((stored, at_broker, test.deliveries()), (is_shared.into(), (!is_shared).into(), 3));
     }
 }

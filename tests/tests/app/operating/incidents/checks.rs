@@ -8,7 +8,7 @@ use crate::operating::deployment::{Deployment, MINUTE};
 use crate::operating::sources::Source;
 
 pub(super) const KEYS: usize = 10;
-/// The message that scenarios dead-letter. That releases its key, so its redrive is out of order.
+/// The message that scenarios dead-letter. Unless it holds its key, its redrive is out of order.
 pub(super) const DEAD_LETTER: usize = 1;
 
 pub(super) async fn publish(shop: &Deployment, numbers: impl IntoIterator<Item = usize>) {
@@ -73,7 +73,7 @@ pub(super) async fn assert_recovered(shop: &mut Deployment, count: usize) {
     }
     assert!(shop.dead_letters().await.is_empty());
     let mut rows = rows(shop);
-    if !shop.operator.redrives().await.unwrap().is_empty() {
+    if !shop.source.asks_for_order() && !shop.operator.redrives().await.unwrap().is_empty() {
         rows.retain(|number| *number != DEAD_LETTER);
     }
     for key in (0..KEYS).filter(|_| shop.source.orders_by_key()) {

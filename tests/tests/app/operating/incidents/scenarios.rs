@@ -127,7 +127,8 @@ pub(super) async fn poison_message_for_a_day(shop: &mut Deployment, cell: Cell) 
     if cell == Cell::Store {
         shop.within(MINUTE, "the dead letter", async || shop.dead_letters().await.len() == 1).await;
     }
-    assert_done(shop, (0..20).filter(|number| *number != DEAD_LETTER)).await;
+    let is_held = |number: usize| shop.source.asks_for_order() && number % KEYS == DEAD_LETTER;
+    assert_done(shop, (0..20).filter(|number| *number != DEAD_LETTER && !is_held(*number))).await;
     match cell {
         Cell::Store => assert_eq!(shop.redrive(None).await, [1, 0, 0]),
         _ => shop.set(Succeed),
@@ -235,7 +236,8 @@ pub(super) async fn error_is_found_and_fixed(shop: &mut Deployment, cell: Cell) 
     if cell == Cell::Store {
         assert_reported(shop, 0, "einmal queue retries").await;
         let retries = shop.operator.retries(&shop.queue().await).await.unwrap();
-        let errors = BTreeSet::from_iter(retries.groups.into_iter().filter_map(|group| group.error));
+        let mut errors = BTreeSet::from_iter(retries.groups.into_iter().filter_map(|group| group.error));
+        errors.retain(|error| !(shop.source.asks_for_order() && error.contains("holds this key")));
         assert!(errors.len() == 1 && errors.iter().all(|error| error.contains(ERROR)), "{errors:?}");
         shop.soon("the dead letter", async || shop.dead_letters().await.len() == 1).await;
         let mut history = shop.operator.history(&shop.key(&DEAD_LETTER.to_string())).await.unwrap();
