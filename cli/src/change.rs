@@ -176,7 +176,8 @@ pub(crate) async fn move_dead_letters(
         ArchiveAction::Archive => (
             "archive",
             "Archived",
-            "They do not run, and are hidden from lists. `einmal unarchive` restores them.",
+            "They do not run, and are hidden from lists. `einmal unarchive` restores them. If one holds its key, \
+             the messages behind it run, which can't be undone.",
         ),
         ArchiveAction::Unarchive => (
             "unarchive",

@@ -274,8 +274,8 @@ impl PullClient for Source {
         let settings = &consumer.config;
         let mut subscription = Subscription::new(settings.deadline());
         subscription.max_wait = MAX_WAIT;
-        // The creation time identifies a consumer that workers reach through different addresses.
-        subscription.sequence_of = Some(format!("{} {}", config.queue, consumer.created));
+        // The creation time would not do: replicas notice at different times that a restart has changed it.
+        subscription.sequence_of = Some(format!("{} {}", config.queue, config.broker()));
         subscription.max_batch =
             [settings.max_batch, settings.max_ack_pending].into_iter().fold(256, at_most);
         subscription.max_deliveries = u32::try_from(settings.max_deliver).ok().filter(|max| *max > 0);

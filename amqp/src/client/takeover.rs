@@ -3,7 +3,7 @@
 //! Each channel asks for the [lease](ReaderLease), and releases it when it ends. The new reader subscribes when the queue
 //! has no consumer left, because only then does the broker have the old reader's messages back.
 //!
-//! Invariant: Two replicas never hold messages of the queue at the same time, unless one outlasts two heartbeats.
+//! Invariant: Two replicas never hold messages of the queue at the same time, unless one outlasts three heartbeats.
 //! Tested by `random_faults_keep_the_order_of_three_replicas`.
 
 use std::time::Duration;
@@ -16,6 +16,9 @@ use crate::client::channel::ConsumerState;
 use crate::client::channel_error::ChannelError;
 use crate::client::connection::BrokerError;
 use crate::client::subscription::{Subscription, SubscriptionRule};
+
+/// The broker checks once in each heartbeat, and closes a connection that was silent during two whole ones.
+const HEARTBEATS_UNTIL_CLOSE: u32 = 3;
 
 /// The wait of one channel for the queue's previous consumer.
 #[derive(Default)]
@@ -46,12 +49,24 @@ impl Takeover {
         if *reader != Reader::This {
             return Ok(!has_others);
         }
-        // The broker closes a silent connection after this time.
-        let limit =
-            2 * Duration::from_secs(state.config.address.first.query.heartbeat.unwrap_or_default().into());
-        let is_over = self.began.get_or_insert_with(Instant::now).elapsed() >= limit;
+        let heartbeat = state.config.address.first.query.heartbeat.unwrap_or_default();
+        let limit = HEARTBEATS_UNTIL_CLOSE * Duration::from_secs(heartbeat.into());
+        let queue = state.config.queue();
         let mut inspection = state.inspection();
-        inspection.has_lasting_consumers = has_others && (is_over || inspection.has_lasting_consumers);
+        inspection.has_lasting_consumers &= has_others;
+        if has_others && !inspection.has_lasting_consumers {
+            let began = self.began.get_or_insert_with(|| {
+                tracing::info!(queue, ?limit, "waiting until the queue's previous consumer has gone");
+                Instant::now()
+            });
+            if began.elapsed() >= limit {
+                tracing::warn!(
+                    queue,
+                    "the queue still has another consumer, so its messages can run out of order: stop it"
+                );
+                inspection.has_lasting_consumers = true;
+            }
+        }
         Ok(!has_others || inspection.has_lasting_consumers)
     }
 }

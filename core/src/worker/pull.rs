@@ -193,7 +193,7 @@ fn run(
         calling.await.map_err(WorkerError::Panicked)?;
         leasing.abort();
         let _ = leasing.await;
-        if let Some((_, lease)) = consumer.lease.send_replace(None) {
+        if let Some(lease) = consumer.lease.send_replace(None) {
             lease.release().await;
         }
         let summary = worked.map_err(WorkerError::Panicked)??;

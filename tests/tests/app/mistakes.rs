@@ -32,7 +32,7 @@ table! {
     changed_id_rule: kafka = Kafka + Sled, rabbitmq = RabbitMq + Postgres, nats = Nats + Redis, sqs = Sqs + Fjall,
         mqtt = Mqtt + Sled;
     replicas: kafka = Kafka + Sled, rabbitmq = RabbitMq + Fjall, nats = Nats + Memory, shared = Kafka + Redis;
-    ordered_replicas: rabbitmq = RabbitMq + Redis;
+    ordered_replicas_without_a_shared_store: rabbitmq = RabbitMq + Memory;
     ordered_replicas_with_a_single_active_consumer: rabbitmq = RabbitMq + Redis;
     order_by_key_without_keys: rabbitmq = RabbitMq + Sled, nats = Nats + Sled, kafka = Kafka + Sled;
     transient_messages: rabbitmq = RabbitMq + Sled;
@@ -135,11 +135,8 @@ async fn replicas(site: &mut Site) {
     assert_eq!(count(&warnings, "out of order"), 0);
 }
 
-/// The second replica is unordered, so it does not ask for the lease.
-async fn ordered_replicas(site: &mut Site) {
-    let mut first = site.start(&[OrderAll]);
-    first.until("consuming the queue");
-    let second = site.start(&[]);
+async fn ordered_replicas_without_a_shared_store(site: &mut Site) {
+    let (mut first, second) = (site.start(&[OrderAll]), site.start(&[OrderAll]));
     first.outlast_rollout();
     first.until("stop the consumers that don't share");
     first.until("x-single-active-consumer");

@@ -185,13 +185,13 @@ async fn step_with_a_separate_store_recovers_from_a_restore() {
         for key in serde_json::from_str::<Vec<Value>>(&listed).unwrap() {
             let id = key["id"].as_str().unwrap().to_owned();
             if einmal(&address, &page_command("get", &id)).contains("book: done") && !restored.contains(&id) {
-                if matches!(state, "failed" | "released") {
-                    einmal(&address, &format!("{} --yes", page_command("queue dead-letter", "")));
-                }
-                einmal(&address, &format!("{} --yes", page_command("forget", &id)));
                 forgotten.push(id);
             }
         }
+    }
+    einmal(&address, &format!("{} --yes", page_command("queue dead-letter", "")));
+    for id in &forgotten {
+        einmal(&address, &format!("{} --yes", page_command("forget", id)));
     }
     assert_eq!(forgotten, ["failed", "retrying"]);
     shop.payments.rewind("ledger", HOUR);

@@ -196,7 +196,8 @@ pub struct Subscription {
     /// The results of the adapter's checks, which are logged once. A [failed](Severity::Failed) check stops the worker.
     pub findings: Vec<Finding>,
     /// Identifies the queue and its broker, if that broker lets new messages pass unacknowledged ones of their key. An
-    /// ordered worker then is the only reader, and waits for the unacknowledged messages of its predecessor.
+    /// ordered worker then is the only reader, and waits for the unacknowledged messages of its predecessor. The value
+    /// must be the same in every subscription.
     #[doc(hidden)]
     pub sequence_of: Option<String>,
 }

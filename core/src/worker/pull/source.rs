@@ -31,9 +31,8 @@ pub(super) struct Consumer {
     pub(super) started: Signal,
     /// Raised when the last fetch has ended, so that requeued messages don't come back to this worker.
     pub(super) fetches_ended: Signal,
-    /// The lease of an ordered worker, with the source that it is for. It outlasts the fetches, until the messages are
-    /// requeued.
-    pub(super) lease: watch::Sender<Option<(String, Arc<ReaderLease>)>>,
+    /// The lease of an ordered worker. It outlasts the fetches, until the messages are requeued.
+    pub(super) lease: watch::Sender<Option<Arc<ReaderLease>>>,
     /// Raised when the last handler has ended too.
     pub(super) drained: Signal,
 }

@@ -39,19 +39,19 @@ pub(super) fn ordered_source<'a>(consumer: &Consumer, subscription: &'a Subscrip
 
 /// Returns the lease on `source`, and asks for it unless that has happened.
 pub(super) fn lease_on(worker: &Worker, consumer: &Consumer, source: &str) -> Option<Arc<ReaderLease>> {
-    if let Some((_, lease)) = consumer.lease.borrow().as_ref().filter(|(known, _)| known == source) {
+    if let Some(lease) = &*consumer.lease.borrow() {
         return Some(Arc::clone(lease));
     }
     let lease = Arc::new(ReaderLease::new(worker, source)?);
-    consumer.lease.send_replace(Some((source.to_owned(), Arc::clone(&lease))));
+    consumer.lease.send_replace(Some(Arc::clone(&lease)));
     Some(lease)
 }
 
-/// Renews the consumer's current lease, and releases one that is replaced or withdrawn.
+/// Renews the consumer's current lease, and releases one that is withdrawn.
 pub(super) async fn maintain_lease(consumer: &Consumer) -> Infallible {
     let mut leases = consumer.lease.subscribe();
     loop {
-        let lease = leases.borrow_and_update().as_ref().map(|(_, lease)| Arc::clone(lease));
+        let lease = leases.borrow_and_update().clone();
         let Some(lease) = lease else {
             let _ = leases.changed().await;
             continue;
@@ -116,7 +116,12 @@ impl Takeover {
                 continue;
             }
             if is_over {
-                tracing::info!(queue = %consumer.queue, missing, "unacknowledged messages have not returned, so another worker has them");
+                tracing::warn!(
+                    queue = %consumer.queue,
+                    missing,
+                    "unacknowledged messages have not returned within their deadline, so later messages overtake them: \
+                     stop the queue's other readers"
+                );
                 break;
             }
             consumer.clock().sleep(PROBE_INTERVAL).await;

@@ -197,7 +197,8 @@ impl Handovers {
             return Err(Obstacle::Unstorable(if self.is_strict {
                 "its partition or queue has a strict order"
             } else {
-                "it must stay at its broker, as it does if the store is not durable, with replies, and in a FIFO queue"
+                "it must stay at its broker, as it does if the store is not durable, with replies, and in a FIFO queue: fix \
+                 the error that the log shows"
             }));
         }
         let identity = item.message.identity().filter(|_| item.can_hand_over());

@@ -159,3 +159,25 @@ async fn new_messages_wait_for_those_of_a_killed_worker() {
     next.stop().await;
     ledger.assert_in_order(6, 1);
 }
+
+#[tokio::test]
+async fn standby_does_not_read_beside_the_reader_of_a_recreated_consumer() {
+    let (Some(broker), Some(database)) = (Broker::start(Kind::Nats, 1).await, Database::start().await) else {
+        return;
+    };
+    let Broker::Nats(nats, stream) = &broker else { return };
+    let ledger = Ledger::with([]);
+    let start = || Replica::start(Some(&database), broker.service(&ledger, Setup::default()));
+    let reader = start().await;
+    broker.publish(0..1, 1).await;
+    ledger.until_done(1).await;
+    let standby = start().await;
+    standby.until_logged(&["stands by"]).await;
+
+    nats.delete_consumer(stream).await;
+    broker.publish(1..2 * ROUND, 1).await;
+    ledger.until_done(2 * ROUND).await;
+    assert_eq!(standby.stop().await.count(&["one reader"]), 0);
+    reader.stop().await;
+    ledger.assert_in_order(2 * ROUND, 1);
+}

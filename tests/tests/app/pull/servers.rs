@@ -41,6 +41,12 @@ pub(crate) trait Broker: Sized {
 
 pub(crate) struct NatsServer(nats::Server, jetstream::Context);
 
+impl NatsServer {
+    pub(crate) async fn delete_consumer(&self, stream: &str) {
+        self.1.delete_consumer_from_stream("ledger", stream).await.unwrap();
+    }
+}
+
 impl Broker for NatsServer {
     type Source = NatsStream;
     const ORDERED: &str = "-ordered";
