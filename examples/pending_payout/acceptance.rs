@@ -383,7 +383,9 @@ async fn redrive_and_duplicates_after_two_weeks_repeat_no_debit_payment_or_refun
     let Some(mut rig) = Rig::start("payout-redrive", 1).await else { return };
     let payouts = ["a", "b", "c"].map(payout);
     rig.send(&payouts);
-    until("the transfers", TIMEOUT, || rig.bank.transfers().len() >= 3).await;
+    // A job's deadline is stored when its first attempt ends, which only its second check proves.
+    let is_checked_again = |id| rig.bank.books().searches_for(id) >= 2;
+    until("the second checks", TIMEOUT, || ["a", "b", "c"].into_iter().all(is_checked_again)).await;
     rig.until_consumed().await;
 
     // The checks end, and Einmal has forgotten the IDs of the messages.
