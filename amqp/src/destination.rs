@@ -292,6 +292,10 @@ impl Destination for AmqpDestination {
         "rabbitmq"
     }
 
+    fn __private_target(&self) -> Option<String> {
+        Some(format!("rabbitmq {:?} {:?}", self.exchange, self.routing_key))
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }

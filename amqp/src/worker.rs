@@ -156,6 +156,9 @@ impl AmqpWorker {
     }
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, AmqpWorkerError> {
+        if let Some(result) = self.worker.check_start(&shutdown).await {
+            return Ok(result?);
+        }
         let (source, consumer) = AmqpConsumer::start_with(
             &self.config,
             self.worker.health().clone(),

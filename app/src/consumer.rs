@@ -292,6 +292,7 @@ impl<K: Source> Consumer<K> {
         source.check()?;
         let name = source.describe();
         let is_jobs = source.job_queue().is_some();
+        wiring.must_keep_running.fetch_or(source.must_keep_running(), std::sync::atomic::Ordering::Relaxed);
         let hook = source.span_fields();
         let declared_scope =
             scopes.last().or(default_scope.as_ref()).map_or(source.scope(), String::as_str).to_owned();

@@ -78,6 +78,12 @@ use crate::source::Source;
 /// # }
 /// ```
 ///
+/// # Changes that need a confirmation
+/// The service refuses to start where it would run old messages again, as with a renamed group, a new ID rule or an empty
+/// store, or deliver them to another service's receivers. The error says how to repair that, and prints a value for the
+/// variable `EINMAL_ACCEPT`, which confirms a deliberate change. If a running consumer finds such a hazard, only that
+/// consumer stops, and the service is no longer ready.
+///
 /// # Graceful shutdown
 /// A shutdown starts on SIGTERM or Ctrl-C, when a part fails, or when the store fails permanently. All steps share one
 /// [deadline](Self::shutdown_timeout), which is 25 s by default:
@@ -139,8 +145,8 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Every handler of the service may send to it. The messages are stored with the handler's outcome, and the
     /// service runs a [relay](einmal::relay) that delivers them.
     ///
-    /// The name belongs to the whole store: **services that share a store and a name deliver each other's messages**.
-    /// Name a destination after its target, such as its topic, which makes a shared name harmless.
+    /// The name belongs to the whole store, so the service refuses to start while another one uses it for another topic,
+    /// queue or URL. Einmal can't see the target of a destination that you have written yourself.
     pub fn destination(mut self, name: impl Into<String>, destination: impl Destination) -> Self {
         self.plan.destinations.push((name.into(), Arc::new(destination)));
         self

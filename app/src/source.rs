@@ -48,6 +48,12 @@ pub trait Source: Adapter<Letters: Send> + Send + 'static {
         None
     }
 
+    /// Returns whether the broker drops messages while the consumer is away.
+    #[doc(hidden)]
+    fn must_keep_running(&self) -> bool {
+        false
+    }
+
     /// Checks the source's own settings, such as those that the default scope depends on.
     #[doc(hidden)]
     fn check(&self) -> Result<(), InvalidSetting> {

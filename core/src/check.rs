@@ -5,6 +5,7 @@
 //! them.
 
 pub(crate) mod advisory;
+pub(crate) mod hazard;
 
 use std::fmt;
 

@@ -35,6 +35,7 @@ use self::admission::control;
 use self::claim::single_write;
 use self::execution::batch::searches::Searches;
 use self::execution::rebuild;
+use self::execution::replay::ReplayGuard;
 use self::outcome::retries;
 use crate::clock::Clock;
 use crate::handler::Recover;
@@ -92,6 +93,7 @@ pub(crate) struct Flow {
     /// `None` unless the adapter's broker retains handled messages.
     pub(crate) log: Option<Arc<dyn rebuild::Log>>,
     pub(crate) rebuilding: Option<Arc<rebuild::Rebuilding>>,
+    pub(crate) replay: ReplayGuard,
     pub(crate) recover: Option<Recover>,
 
     // The store, and what is written to it.

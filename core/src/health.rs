@@ -217,10 +217,10 @@ impl HealthGauges {
 
 impl Drop for HealthGauges {
     fn drop(&mut self) {
-        // A fatal issue outlives the component that it stopped.
-        let fatal =
-            self.health.own_issues().into_iter().filter(|(_, issue)| issue.severity == Severity::Fatal);
-        self.export(fatal.map(|(name, issue)| (name, issue.severity)).collect());
+        // An issue outlives the component that it stopped.
+        let stops = [IssueKind::Fatal, IssueKind::Stopped].map(IssueKind::name);
+        let lasting = self.health.own_issues().into_iter().filter(|(name, _)| stops.contains(&name.as_str()));
+        self.export(lasting.map(|(name, issue)| (name, issue.severity)).collect());
     }
 }
 

@@ -149,6 +149,7 @@ pub mod worker;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::check::advisory::advisory;
+    pub use crate::check::hazard::{Confirmations, Hazard, HazardKind};
     pub use crate::clock::duration::parse_duration;
     pub use crate::clock::format_utc;
     pub use crate::connect::certificate_advice::CertificateAdvice;
@@ -201,13 +202,15 @@ pub mod __private {
     pub use crate::store::embedded::config::with_test_format;
     pub use crate::store::local::closing::StoreUsers;
     pub use crate::store::local::endpoints::{Endpoint, EndpointReport};
+    pub use crate::store::local::hazards::{check_confirmed, confirm};
     pub use crate::store::local::restores::report_database_identity;
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_field, orders_by_key};
-    pub use crate::worker::pull::discards::with_ongoing_loss;
+    pub use crate::worker::gaps::Gap;
     pub use crate::worker::reader_lease::{Reader, ReaderLease};
     pub use crate::worker::reports::deployment::Deployment;
+    pub use crate::worker::start_check::{LogSource, LogStart, check_webhook};
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
 }
 

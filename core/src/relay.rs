@@ -40,6 +40,7 @@
 // - `holding` and `held_keys`: storing a dead letter that holds its key, and reporting and releasing that key.
 // - `age_limit`: the decision that a message is too old.
 // - `pause`: the circuit breaker for a destination that is unavailable.
+// - `targets`: the check that no other service has a destination of the same name.
 // - `watchdog` and `summary`: stall detection and counters.
 // - `destination`: the public trait that users implement.
 mod addresses;
@@ -57,6 +58,7 @@ mod ramp;
 mod read_ahead;
 mod slots;
 mod summary;
+mod targets;
 mod watchdog;
 
 use std::convert::Infallible;
@@ -70,6 +72,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
+use crate::check::hazard::Confirmations;
 use crate::clock::{Clock, SystemClock, jittered, timeout};
 use crate::error::{InvalidSetting, StoreError, timeout_error};
 use crate::health::{HealthCell, HealthGauges, QueueIssueKind};
@@ -77,11 +80,12 @@ use crate::mode::ModeSwitch;
 use crate::operator::Operator;
 use crate::operator::queues::deliveries::DeliveryStatus;
 use crate::policy::Policy;
-use crate::store::DedupStore;
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::local::TrackedStore;
+use crate::store::local::hazards::confirm;
 use crate::store::queue::{QueueName, QueueStore, ShardAssignment};
 use crate::store::timed::TimedStore;
+use crate::store::{DedupStore, LocalState};
 use age_limit::AgeLimit;
 pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undelivered};
 use held_keys::HeldKeys;
@@ -104,6 +108,10 @@ pub enum RelayError {
     /// The store failed permanently.
     #[error("the relay stopped: {0}")]
     Store(#[source] StoreError),
+    /// Another service uses the name of a destination for another target. The text says how to repair it or to
+    /// [confirm](RelayBuilder::accept) it.
+    #[error("{}", crate::logs::escape::escaped(.0))]
+    Hazard(String),
     /// A task panicked because of a bug in Einmal or in the store.
     #[error("a task of the relay panicked: {0}")]
     Panicked(#[source] JoinError),
@@ -126,6 +134,7 @@ pub enum RelayError {
 pub struct RelayBuilder {
     store: Arc<dyn DedupStore>,
     destinations: Vec<(String, Arc<dyn Destination>)>,
+    accepted: Vec<String>,
     clock: Arc<dyn Clock>,
     health: HealthCell,
     on_span: Option<Arc<OnSpan>>,
@@ -134,10 +143,18 @@ pub struct RelayBuilder {
 impl RelayBuilder {
     /// Adds a destination for the messages that are sent [to](crate::outbox::Message::to) `name`.
     ///
-    /// The name belongs to the whole store: any relay that has it delivers any of its messages. Name a destination
-    /// after its target, so that two services can't use one name for different targets.
+    /// The name belongs to the whole store: any relay that has it delivers any of its messages. So the relay refuses to
+    /// run while another service has the same name for another topic, queue or URL. It can't see the target of a
+    /// destination that you have written yourself.
     pub fn destination(mut self, name: impl Into<String>, destination: impl Destination) -> Self {
         self.destinations.push((name.into(), Arc::new(destination)));
+        self
+    }
+
+    /// Confirms a change for which the relay has failed with a [`RelayError::Hazard`], like
+    /// [`WorkerBuilder::accept`](crate::worker::WorkerBuilder::accept).
+    pub fn accept(mut self, value: impl Into<String>) -> Self {
+        self.accepted.push(value.into());
         self
     }
 
@@ -167,7 +184,9 @@ impl RelayBuilder {
     /// Fails if the store has no queue, no destination was added, a name is invalid or used twice, or a delivery
     /// policy is out of range.
     pub fn build(self) -> Result<Relay, InvalidSetting> {
-        let Self { store, destinations, clock, health, on_span } = self;
+        let Self { store, destinations, accepted, clock, health, on_span } = self;
+        let local = store.local_state().cloned().unwrap_or_default();
+        confirm(&local, Confirmations::parse("accept", &accepted.join(","))?);
         crate::store::require_queue(&*store, "a relay")?;
         if destinations.is_empty() {
             return Err(InvalidSetting::new("destination", "must be set: a relay needs at least one"));
@@ -197,7 +216,7 @@ impl RelayBuilder {
             }));
         }
         store.local_state().iter().for_each(|local| health.include(local.health()));
-        Ok(Relay { context: Arc::new(RelayContext { store, clock, health, on_span }), targets })
+        Ok(Relay { context: Arc::new(RelayContext { store, local, clock, health, on_span }), targets })
     }
 }
 
@@ -271,6 +290,7 @@ impl fmt::Debug for Relay {
 /// The dependencies that all tasks of a relay share.
 struct RelayContext {
     store: Arc<dyn DedupStore>,
+    local: LocalState,
     clock: Arc<dyn Clock>,
     health: HealthCell,
     on_span: Option<Arc<OnSpan>>,
@@ -330,7 +350,14 @@ impl Relay {
     pub fn builder(store: impl DedupStore) -> RelayBuilder {
         let store = Arc::new(store);
         let clock = Arc::new(SystemClock);
-        RelayBuilder { store, destinations: Vec::new(), clock, health: HealthCell::default(), on_span: None }
+        RelayBuilder {
+            store,
+            destinations: Vec::new(),
+            accepted: Vec::new(),
+            clock,
+            health: HealthCell::default(),
+            on_span: None,
+        }
     }
 
     /// Returns the relay's health. The relay is not ready while its store is failing or a message is [too
@@ -351,7 +378,7 @@ impl Relay {
     /// [time limit](DeliveryPolicy::time_limit), and leaves the remaining messages to the next relay.
     ///
     /// # Errors
-    /// Fails if the store fails permanently or a task of the relay panics.
+    /// Fails at a [hazard](RelayError::Hazard), or if the store fails permanently or a task of the relay panics.
     ///
     /// # Cancel safety
     /// Dropping the future loses no message. Other relays wait for its leases to expire, and then redeliver the
@@ -366,7 +393,11 @@ impl Relay {
     }
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Vec<Summary>, RelayError> {
-        let RelayContext { store, clock, .. } = &*self.context;
+        let RelayContext { store, clock, health, .. } = &*self.context;
+        let Some(checked) = shutdown.run_until_cancelled(self.check_targets()).await else {
+            return Ok(self.summary());
+        };
+        checked.inspect_err(|error| health.fatal(error.to_string()))?;
         let holder =
             LeaseHolder::new(TimedStore::new(Arc::clone(store), Arc::clone(clock), STORE_CALL_TIMEOUT));
         let mut dispatchers = JoinSet::new();

@@ -434,6 +434,7 @@ impl Settings {
             reports: Reports::new(&scope_label, &clock, self.spans),
             log: self.log,
             rebuilding: self.rebuilding,
+            replay: Default::default(),
             clock: self.clock,
             policy: self.policy,
             mode: self.mode,

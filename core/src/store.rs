@@ -19,6 +19,7 @@ pub(crate) mod local;
 pub mod memory;
 pub(crate) mod originals;
 mod pagination;
+pub(crate) mod positions;
 pub mod queue;
 pub(crate) mod queued_entry;
 mod record_query;

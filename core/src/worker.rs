@@ -10,9 +10,11 @@
 // 4. If it can't finish yet, `wait` delays it, and stage 3 is repeated. With durable retries, `stored` moves it
 //    into the store instead, and later returns it to stage 2. Jobs come from there too.
 //
-// `builder` and `lifecycle` start and stop the worker, `reports` has its health, and `operator_agent` is its side of
+// `builder`, `start_check` and `lifecycle` start and stop the worker, `reports` has its health, and `operator_agent` is its side of
 // the operator tools.
 pub(crate) mod builder;
+mod config;
+pub(crate) mod gaps;
 pub(crate) mod input;
 mod intake;
 mod lifecycle;
@@ -23,12 +25,13 @@ pub mod pull;
 pub mod quota;
 pub(crate) mod reader_lease;
 pub(crate) mod reports;
+pub(crate) mod start_check;
 pub(crate) mod stored;
 mod wait;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::sync::{Arc, Mutex, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -61,8 +64,8 @@ use processing::fair_semaphore::FairSemaphore;
 use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
 use reports::blocked_partitions::BlockedPartitions;
-use reports::deployment::OneTimeChecks;
 use reports::summary::Counters;
+use start_check::StartCheck;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 pub use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
@@ -76,6 +79,7 @@ pub use crate::health::{HealthIssue, IssueKind, QueueIssueKind};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 #[doc(hidden)]
 pub use builder::{Overrides, log_settings};
+pub use config::{Limits, WorkerConfig};
 #[doc(hidden)]
 pub use input::backups::{BackupId, Backups};
 pub use input::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
@@ -84,76 +88,6 @@ pub use processing::ordering::Lanes;
 pub(crate) use reports::summary::FinalResult;
 pub use reports::summary::Summary;
 
-/// The concurrency and memory limits of a worker.
-///
-/// # Examples
-///
-/// ```
-/// use einmal::worker::{Limits, WorkerConfig};
-///
-/// // Run no more handlers than the database pool has connections.
-/// let limits = Limits { handlers: 16, ..Limits::default() };
-/// let config = WorkerConfig { limits, ..WorkerConfig::default() };
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// The maximum number of deliveries in flight, from 1 to 1,000,000. The default is 1,024.
-    /// [Offloaded](Ack::offload) deliveries count towards none of these limits.
-    pub deliveries: usize,
-    /// The maximum total size of the deliveries in flight, in bytes. The last delivery that is received may exceed
-    /// it. It is at least 1, and 64 MiB by default.
-    pub bytes: usize,
-    /// The maximum number of concurrent handlers, from 1 to 100,000. The default is 64. A batch counts as one
-    /// handler. With 32 or more, lanes that are known to be slow leave an eighth of them to other messages.
-    #[doc(alias = "concurrency")]
-    pub handlers: usize,
-    /// The maximum number of deliveries or lanes that wait for a running duplicate or for a backoff. At this limit,
-    /// the worker applies backpressure. It is at least 1, and 768 by default.
-    pub waiting: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self { deliveries: 1024, bytes: 64 * 1024 * 1024, handlers: 64, waiting: 768 }
-    }
-}
-
-/// The configuration of a [`Worker`].
-///
-/// # Examples
-///
-/// ```
-/// use std::time::Duration;
-///
-/// use einmal::worker::WorkerConfig;
-///
-/// // Give running handlers a minute to finish during a graceful shutdown.
-/// let config = WorkerConfig { drain: Duration::from_secs(60), ..WorkerConfig::default() };
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WorkerConfig {
-    /// Which deliveries are processed in order.
-    pub lanes: Lanes,
-    /// The concurrency and memory limits.
-    pub limits: Limits,
-    /// How long running handlers may continue after a shutdown request, up to 1 h. The default is 20 s.
-    pub drain: Duration,
-    /// How long a delivery may be in flight before the worker fails readiness. It is at least 1 s, and 15 min by
-    /// default. The time starts again after a pause, an open circuit breaker or an unavailable dependency.
-    pub stalled_after: Duration,
-}
-
-impl Default for WorkerConfig {
-    fn default() -> Self {
-        Self {
-            lanes: Lanes::default(),
-            limits: Limits::default(),
-            drain: Duration::from_secs(20),
-            stalled_after: Duration::from_secs(900),
-        }
-    }
-}
-
 /// Why a worker stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -161,6 +95,10 @@ pub enum WorkerError {
     /// No more messages can be processed until the process is restarted.
     #[error("the worker stopped: {0}")]
     Fatal(#[source] Unsettled),
+    /// Going on would lose messages, or run them again. The text says what was found, and how to repair it or to
+    /// [confirm](WorkerBuilder::accept) it.
+    #[error("{}", crate::logs::escape::escaped(.0))]
+    Hazard(String),
     /// A task of the worker panicked. This is a bug in Einmal, or a panic in a `Drop` that Einmal does not guard.
     #[error("a task of the worker panicked: {0}")]
     Panicked(#[source] JoinError),
@@ -239,7 +177,8 @@ struct Shared {
     batch: Option<BatchLimits>,
     /// Limits the warning about batches that can't fill.
     small_batch_warning: Once,
-    one_time_checks: OneTimeChecks,
+    unshared_store_warning: Once,
+    start_check: StartCheck,
     /// The total number of slots.
     handlers: usize,
     counters: Counters,
@@ -250,6 +189,7 @@ struct Shared {
     /// Raised when running handlers must be cancelled.
     cancelled: Signal,
     fatal: Mutex<Option<Unsettled>>,
+    hazard: OnceLock<String>,
 }
 
 /// The limits of the batches for a batch handler or a shared transaction.
@@ -296,6 +236,17 @@ impl Shared {
         self.closing.raise();
         self.cancelled.raise();
     }
+
+    /// Shuts the worker down gracefully. It stays live, because a restart would not help.
+    fn stop_before_harm(&self, kind: IssueKind, reason: String) {
+        self.hazard.get_or_init(|| {
+            let scope = &self.flow.identifier.scope;
+            tracing::error!(issue = kind.name(), %scope, "the consumer stops: {}", crate::logs::escape::escaped(&reason));
+            self.health.issue(kind).fail_readiness(&reason);
+            reason
+        });
+        self.closing.raise();
+    }
 }
 
 impl Worker {
@@ -324,6 +275,7 @@ impl Worker {
         within("limits.waiting", &limits.waiting, 1..=usize::MAX)?;
         within("drain", &config.drain, Duration::ZERO..=Duration::from_secs(3600))?;
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
+        flow.origins.register(&flow.identifier.scope);
         let health = HealthCell::default();
         health.include(flow.client.store.health());
         let has_distinct_keys = flow.retries.keeps_key_order && handler.may_succeed_after_failure();
@@ -341,7 +293,8 @@ impl Worker {
         let shared = Shared {
             batch,
             small_batch_warning: Once::new(),
-            one_time_checks: OneTimeChecks::new(flow.clock.monotonic()),
+            unshared_store_warning: Once::new(),
+            start_check: StartCheck::default(),
             order_rule: order_rule.clone(),
             blocked_partitions: (order_rule.is_partition_by_default() && batch.is_none())
                 .then(BlockedPartitions::default),
@@ -362,6 +315,7 @@ impl Worker {
             closing: Signal::default(),
             cancelled: Signal::default(),
             fatal: Mutex::default(),
+            hazard: OnceLock::new(),
             flow,
         };
         Ok(Self { shared: Arc::new(shared), config })
@@ -417,7 +371,7 @@ impl Worker {
     /// released.
     ///
     /// # Errors
-    /// When the store has failed permanently, or a message has no ID and
+    /// When the store has failed permanently, at a [hazard](WorkerError::Hazard), or when a message has no ID and
     /// [`MissingIdPolicy::Fail`](crate::MissingIdPolicy::Fail) is set. Deliveries in flight stay unsettled.
     ///
     /// # Cancel safety
@@ -459,6 +413,9 @@ impl Worker {
         redrives: Option<(Sender<ErasedIncoming>, Receiver<ErasedIncoming>)>,
         shutdown: CancellationToken,
     ) -> Result<Summary, WorkerError> {
+        if let Some(result) = self.check_start(&shutdown).await {
+            return result;
+        }
         let shared = &self.shared;
         let tasks = Tasks::new();
         let mut decoding;
@@ -480,8 +437,10 @@ impl Worker {
                 () = tasks.panicked() => shared.closing.raise(),
                 () = shared.closing.raised() => {}
                 () = housekeeping::run_housekeeping(shared) => {}
+                reason = shared.flow.replay.stopped() => shared.stop_before_harm(IssueKind::Stopped, reason),
                 () = agent.serve_redrives() => {}
                 () = async {
+                    Box::pin(start_check::check_survey(shared)).await;
                     Box::pin(cutover::prepare(shared)).await;
                     let rename_check = shared.flow.origins.warn_if_new(&shared.flow.identifier.scope);
                     tokio::join!(Box::pin(agent.read_initial_pause()), Box::pin(rename_check));
@@ -496,6 +455,7 @@ impl Worker {
             // This outlasts the source, whose last deliveries may wait for the end of a pause.
             () = agent.watch_store() => None,
             () = Box::pin(handover::maintain(shared)) => None,
+            never = Box::pin(shared.flow.replay.save_periodically(&shared.flow)) => match never {},
         };
         if timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
@@ -554,7 +514,9 @@ impl Worker {
         }
         match self.shared.fatal.lock().unwrap_or_else(PoisonError::into_inner).take() {
             Some(unsettled) => Err(WorkerError::Fatal(unsettled)),
-            None => Ok(self.summary()),
+            None => {
+                self.shared.hazard.get().cloned().map(WorkerError::Hazard).map_or(Ok(self.summary()), Err)
+            }
         }
     }
 }

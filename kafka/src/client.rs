@@ -16,6 +16,7 @@
 //! | `membership` | detects a consumer that can't join its group, or whose session has expired |
 //! | `fatal` | decides whether a new client can recover from a fatal error |
 //! | `subscription` | hides the differences between the group protocols in patterns and missing topics |
+//! | `survey` | shows the worker where a new consumer would start, and subscribes once the worker allows it |
 //! | `topic_ids` | detects a topic that was deleted and recreated |
 //! | `lost_offsets` | warns of a group that has lost all its offsets for a topic |
 //! | `log_check` | reports log lines of librdkafka that are missing or not recognized |
@@ -59,6 +60,7 @@ pub(crate) mod stalls;
 pub(crate) mod start_offset;
 pub(crate) mod state;
 pub(crate) mod subscription;
+pub(crate) mod survey;
 pub(crate) mod threads;
 pub(crate) mod throttles;
 pub(crate) mod topic_checks;

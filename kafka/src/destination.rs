@@ -308,6 +308,10 @@ impl Destination for KafkaDestination {
         "kafka"
     }
 
+    fn __private_target(&self) -> Option<String> {
+        Some(format!("kafka {}", self.topic))
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::__private::LogSource;
 use einmal::worker::quota::Amount;
 use einmal::worker::{Ack, Assignment, Incoming, Refetch, Source};
 use einmal::{Delivery, Position};
@@ -54,11 +55,19 @@ pub(crate) enum Command {
     /// The worker needs that content again.
     Refetch(DeliveryRef, oneshot::Sender<Delivery>),
     /// The result of the commit for one partition.
-    Committed { tp: Arc<TopicPartition>, epoch: Epoch, next: NextOffset, error: Option<RDKafkaErrorCode> },
+    Committed {
+        tp: Arc<TopicPartition>,
+        epoch: Epoch,
+        next: NextOffset,
+        metadata: Option<String>,
+        error: Option<RDKafkaErrorCode>,
+    },
     /// The metadata thread's response: whether the broker responded, and which missing topics exist now.
     Metadata { is_reachable: bool, found_topics: Vec<String> },
-    /// The metadata of a partition's committed offset if it has one, or an error if the lookup failed.
-    LookedUp { tp: Arc<TopicPartition>, epoch: Epoch, result: Result<Option<String>, ()> },
+    /// A partition's committed offset with its metadata if it has one, or an error if the lookup failed.
+    LookedUp { tp: Arc<TopicPartition>, epoch: Epoch, result: Result<Option<(i64, String)>, ()> },
+    /// Where the group would start, or `None` if the broker has not responded.
+    Surveyed(Option<Vec<LogSource>>),
     /// The ID of the cluster.
     Cluster(String),
     /// The probe's response.

@@ -141,6 +141,9 @@ impl KafkaWorker {
     }
 
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, KafkaWorkerError> {
+        if let Some(result) = self.worker.check_start(&shutdown).await {
+            return Ok(result?);
+        }
         let health = self.worker.health().clone();
         let worker_settings =
             (self.expectations.clone(), self.worker_config, Arc::new(Deployment::new(&self.worker)));

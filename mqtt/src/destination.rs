@@ -117,6 +117,10 @@ impl Destination for MqttDestination {
         "mqtt"
     }
 
+    fn __private_target(&self) -> Option<String> {
+        Some(format!("mqtt {}", self.settings.topic))
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.settings.policy
     }

@@ -5,8 +5,6 @@ mod permissions;
 mod plan;
 mod stream;
 
-use std::time::Duration;
-
 use einmal::Policy;
 use einmal::check::{Finding, Severity};
 use einmal::worker::pull::{Subscription, deliveries_needed};
@@ -16,13 +14,12 @@ use crate::client::declare::dead_letter_stream;
 use crate::client::stream::Stream;
 use crate::client::{Connector, Error, Result, Session};
 use crate::discards::Watch;
+use crate::position::CATCH_UP;
 use crate::{DeadLetterSubject, NatsConfig, subject};
 
 const DEAD_LETTERS: &str = "dead_letters";
 const FILTER: &str = "filter";
 const PERMISSIONS: &str = "permissions";
-/// The time that a lagging replica gets to reach the consumer's position.
-const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// Makes the checks of a starting worker, and lists what a client can't examine as unchecked. It creates nothing and
 /// takes no message.
@@ -45,8 +42,8 @@ const CATCH_UP: Duration = Duration::from_secs(1);
 /// - The dead letters' stream is read by this consumer, or has interest retention without a consumer.
 ///
 /// # Skipped messages
-/// The check fails if the consumer's position is past the end of its stream, as after a power loss. A worker keeps
-/// running, and reports the health issue `discarded`.
+/// The check fails if the consumer's position is past the end of its stream, as after a power loss. A worker then
+/// [recreates the consumer or stops](crate::NatsWorker#skipped-messages).
 ///
 /// # Warnings
 /// - The consumer is ephemeral or paused, or has an `InactiveThreshold`, the replay policy `original`, or a
@@ -299,11 +296,11 @@ impl Checks<'_> {
     async fn discards(&mut self) -> Result<()> {
         let mut watch = Watch::default();
         let discards = watch.poll(self.session, self.config, None).await?;
-        if watch.position.has_gap() {
+        if watch.position.has_suspicion() {
             tokio::time::sleep(CATCH_UP).await;
             watch.poll(self.session, self.config, None).await?;
-            self.findings.extend(watch.position.finding().cloned());
         }
+        self.findings.extend(watch.position.finding().cloned());
         let found = match (discards.count, discards.suspected) {
             (0, 0) => return Ok(()),
             (0, count) => format!("the stream has probably discarded up to {count} unread messages"),

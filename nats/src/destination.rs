@@ -71,6 +71,10 @@ impl Destination for NatsDestination {
         "nats"
     }
 
+    fn __private_target(&self) -> Option<String> {
+        Some(format!("nats {}", self.subject))
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }

@@ -30,6 +30,23 @@ impl Log for NatsLog {
         Some(Position::in_log(parts.next()?, 0, parts.next()?.parse().ok()?))
     }
 
+    fn is_surveyed(&self) -> bool {
+        true
+    }
+
+    fn selects(&self, subjects: &[String], delivery: &Delivery) -> bool {
+        let subject = delivery.key().map(|key| String::from_utf8_lossy(key)).unwrap_or_default();
+        subjects.iter().any(|filter| crate::subject::covers(filter, &subject))
+    }
+
+    fn describe_reset(&self, positions: &[Position]) -> String {
+        format!(
+            "The consumer was deleted or recreated. To restore its position, stop all its workers, and recreate it with \
+             the start sequence {0} (`nats consumer add --pull --ack explicit --deliver {0}`)",
+            positions.iter().filter_map(Position::offset).max().unwrap_or_default()
+        )
+    }
+
     async fn progress(&self, consumer: &str) -> Result<LogProgress, String> {
         let NatsConfig { connection, stream, .. } = &self.0;
         let config = NatsConfig::builder(connection.clone(), stream.as_str(), consumer)

@@ -3,7 +3,10 @@
 //! Invariant: A receipt is not used once its consumer is known to be replaced.
 //! Tested by `receipt_from_a_replaced_stream_does_not_acknowledge_another_message`.
 
+mod position_guard;
+
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::__private::Deployment;
-use einmal::__private::{sharing_missing_key, with_ongoing_loss, with_ttl};
+use einmal::__private::{sharing_missing_key, with_ttl};
 use einmal::worker::pull::{
     Backlog, Discards, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription,
 };
@@ -37,6 +40,8 @@ const MAX_SUBJECTS_LEN: usize = 8192;
 const MAX_POLLS_ALONE: u32 = 6;
 const SILENCE: Duration = Duration::from_millis(100);
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
+/// How long reading the final ack floor may delay a shutdown.
+const LAST_FLOOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Batch = Vec<Received>;
 
@@ -48,6 +53,8 @@ pub(crate) struct Source {
     /// `None` for a collector of dead letters.
     policy: Option<Policy>,
     identify: Identify,
+    /// Tells this worker from other replicas.
+    token: u64,
     state: Mutex<State>,
     discards: tokio::sync::Mutex<Watch>,
 }
@@ -62,6 +69,11 @@ struct State {
     checked_on: Weak<Session>,
     /// A check expires, because a worker that is not fetching sees no failure when its consumer is replaced.
     checked_until: Duration,
+    /// The session on which the consumer was last found not to be past its stream's end.
+    position_checked_on: Weak<Session>,
+    /// The ID of the stream, if this user may read it.
+    log: Option<String>,
+    reported_floor: Option<i64>,
     has_new_settings: bool,
     was_disconnected: bool,
     /// The error that has ended the last batch early. It is returned next, because the rest of that batch may be lost.
@@ -88,6 +100,7 @@ impl Source {
             dead_letters,
             policy,
             identify,
+            token: RandomState::new().hash_one(std::process::id()),
             state: Mutex::default(),
             discards: Watch::default().into(),
         }
@@ -103,6 +116,7 @@ impl Source {
     }
 
     fn update(&self, consumer: Consumer) -> MutexGuard<'_, State> {
+        self.observe_ack_floor(&consumer);
         let mut state = self.state();
         state.generation += u64::from(state.consumer.created != consumer.created);
         state.has_new_settings |= state.consumer.config != consumer.config;
@@ -267,8 +281,14 @@ impl PullClient for Source {
                 _ => PullError::unavailable(problem),
             }
         })?;
+        Box::pin(self.await_admission(&session)).await?;
+        Box::pin(self.check_position(&session)).await?;
         if config.declares {
             session.declare(config, dead_letters, has_subscribed, &self.deployment).await?;
+            // The ID of a new stream is not known yet.
+            if self.state().log.is_none() {
+                Box::pin(self.check_position(&session)).await?;
+            }
         }
         let consumer = self.read_consumer(&session).await?;
         let settings = &consumer.config;
@@ -301,6 +321,10 @@ impl PullClient for Source {
             return Err(error);
         }
         let session = self.connector.session().await?;
+        // Another call may have reconnected, after a restart of the server.
+        if self.state().position_checked_on.as_ptr() != Arc::as_ptr(&session) {
+            Box::pin(self.check_position(&session)).await?;
+        }
         let mut batch = Vec::new();
         let generation = self.state().generation;
         if std::mem::take(&mut self.state().was_disconnected) {
@@ -367,10 +391,23 @@ impl PullClient for Source {
         let session = self.connector.session().await?;
         let mut watch = self.discards.lock().await;
         let discards = watch.poll(&session, &self.config, checkpoint).await?;
-        Ok(with_ongoing_loss(discards, watch.position.finding().map(ToString::to_string)))
+        let has_gap = watch.position.finding().is_some();
+        drop(watch);
+        let is_unchecked = self.state().log.is_none();
+        if has_gap || is_unchecked {
+            // After a failure, the next fetch checks again, and reports it.
+            let _ = Box::pin(self.check_position(&session)).await;
+        }
+        Ok(discards)
     }
 
     async fn close(&self) {
+        let session = self.state().position_checked_on.upgrade().filter(|_| self.policy.is_some());
+        if let Some(session) = session
+            && let Ok(Ok(Some(consumer))) = timeout(LAST_FLOOR_TIMEOUT, session.consumer(&self.config)).await
+        {
+            self.observe_ack_floor(&consumer);
+        }
         self.connector.close().await;
     }
 }

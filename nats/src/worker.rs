@@ -52,8 +52,14 @@ use crate::{DeadLetterSubject, NatsConfig, NatsConnection, subject};
 /// A crashed server can forget its last acknowledgements, so with work-queue or interest retention, a report after a
 /// crash can be false.
 ///
-/// The same health issue reports a consumer whose position is past the end of its stream, as after a power loss. Such
-/// a consumer skips new messages, which the metric does not count. The issue then lasts as long as that gap.
+/// # Skipped messages
+/// After a power loss, a consumer's position can be past the end of its stream, so that it skips new messages. The worker
+/// checks that on each new connection before it fetches, and every five seconds. If it declares its consumer and has a
+/// durable store, one replica recreates the consumer with the same settings, starting nine tenths of the retention ago.
+/// The messages that were handled since then are duplicates.
+///
+/// In any other case, and on a stream with interest retention, which would delete the unread messages, the worker stops.
+/// The store records the gap, so the worker stays stopped until you have recreated the consumer.
 ///
 /// # Replaced consumers
 /// If the consumer was replaced, the worker does not acknowledge its earlier deliveries, because their sequence

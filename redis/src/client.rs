@@ -23,6 +23,7 @@ pub(crate) mod doctor;
 pub(crate) mod error;
 mod greeting;
 mod link;
+mod loss_record;
 mod memory;
 pub(crate) mod monitor;
 mod pipeline;
@@ -41,7 +42,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use einmal::StoreError;
-use einmal::worker::HealthCell;
+use einmal::store::LocalState;
 use redis::{Cmd, FromRedisValue};
 
 use self::cached::Cached;
@@ -84,6 +85,9 @@ pub(crate) struct Client {
     sentinels: Option<Sentinels>,
     links: Mutex<BTreeMap<Endpoint, Arc<Cached<Link>>>>,
     markers: Markers,
+    /// Whether the server has the record of a loss that nobody has accepted.
+    has_recorded_loss: AtomicBool,
+    local: LocalState,
     monitor: Monitor,
     last_writes: LastWrites,
     /// Whether the store reported itself as durable when it connected.
@@ -107,7 +111,7 @@ struct Redirect {
 }
 
 impl Client {
-    fn new(config: RedisConfig, health: HealthCell, topology: Topology) -> Self {
+    fn new(config: RedisConfig, local: LocalState, topology: Topology) -> Self {
         let placement = config.placement.unwrap_or(if topology.is_cluster() {
             Placement::ById
         } else {
@@ -116,7 +120,9 @@ impl Client {
         let keys = Keys::new(&config.prefix, placement);
         let is_cluster = topology.is_cluster();
         Self {
-            monitor: Monitor::new(health, &config.prefix),
+            monitor: Monitor::new(local.health().clone(), &config.prefix),
+            local,
+            has_recorded_loss: AtomicBool::new(false),
             config,
             keys,
             is_cluster,
@@ -134,10 +140,10 @@ impl Client {
     }
 
     /// Connects, and determines whether the servers are durable.
-    pub(crate) async fn connect(config: RedisConfig, health: HealthCell) -> Result<Self, StoreError> {
+    pub(crate) async fn connect(config: RedisConfig, local: LocalState) -> Result<Self, StoreError> {
         let topology = Topology::discover(&config, &[]).await.map_err(CallError::into_error)?;
         let sentinels = Sentinels::start(&config, &topology);
-        let mut client = Self { sentinels, ..Self::new(config, health, topology) };
+        let mut client = Self { sentinels, ..Self::new(config, local, topology) };
         let is_durable = match check::at_start(&client).await {
             Err(denied) if denied.cause == Cause::Denied && client.config.allow_read_only => {
                 (client.read_only_reason, client.links) = (Some(denied.error.to_string()), Mutex::default());

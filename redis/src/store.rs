@@ -52,7 +52,8 @@ use crate::{expire, list, record};
 /// `capabilities()` reports `durable` as it was at startup. After a server restart or
 /// failover, a process rereads the last outcome that it stored, so a process that has stored nothing cannot detect
 /// older data. IDs can run again in the second before a check. If all data is gone, every call fails until the process
-/// restarts. With `continue_after_data_loss(true)`, the store logs an error and continues instead.
+/// restarts. The process records that loss in the server, and later ones report it until an operator accepts it with
+/// `EINMAL_ACCEPT`. With `continue_after_data_loss(true)`, the store logs an error and continues instead.
 ///
 /// # Clock changes
 /// If the server's clock steps back, a duplicate can skip its wait for a recent outcome to become durable. A key's
@@ -106,7 +107,7 @@ impl RedisStore {
     /// evicts keys, or has no append-only file while `wait_for_disk` is on.
     pub async fn connect(config: RedisConfig) -> Result<Self, StoreError> {
         let local = LocalState::default();
-        let client = Box::pin(Client::connect(config, local.health().clone())).await?;
+        let client = Box::pin(Client::connect(config, local.clone())).await?;
         Ok(Self { client: Arc::new(client), local })
     }
 

@@ -92,6 +92,10 @@ impl Destination for SqsDestination {
         "aws_sqs"
     }
 
+    fn __private_target(&self) -> Option<String> {
+        Some(format!("sqs {}", self.queue.name))
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         DeliveryPolicy { at_once: self.policy.at_once.min(MAX_CONCURRENCY), ..self.policy }
     }

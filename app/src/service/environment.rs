@@ -47,6 +47,8 @@ pub(crate) struct Variables {
     valid: Vec<Variable>,
     errors: Vec<String>,
     warnings: Vec<String>,
+    /// The value of `EINMAL_ACCEPT`.
+    pub(super) accepted: String,
     /// The normalized scopes of the parts so far.
     targets: BTreeSet<String>,
 }
@@ -66,6 +68,9 @@ impl Variables {
         let Some(rest) = normalized.strip_prefix("EINMAL_").filter(|_| !text.is_empty()) else { return };
         if names::is_service_link(rest, text) {
             return;
+        }
+        if rest == names::ACCEPT {
+            return text.clone_into(&mut self.accepted);
         }
         let Some((parse, target)) = names::find(rest) else {
             return self.warnings.extend(names::warning(name, rest));

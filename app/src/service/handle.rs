@@ -13,6 +13,7 @@ use einmal::worker::Health;
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
 use super::Service;
 use super::health::Probes;
@@ -42,7 +43,8 @@ impl<S: DedupStore + Clone> Service<S> {
     /// All handlers run on the Tokio runtime of this call.
     ///
     /// # Errors
-    /// Fails before anything has started if a setting is invalid, or an address can't be bound.
+    /// Fails before anything has started if a setting is invalid, an address can't be bound, or a webhook or destination
+    /// has [changed unsafely](Self#changes-that-need-a-confirmation). A consumer's refusal ends `run_until`.
     #[doc(alias("mount", "embed", "spawn"))]
     pub async fn start(self) -> anyhow::Result<(ServiceHandle, RunningService)> {
         start(self.plan, ErasedStore::new(self.store)).await
@@ -55,7 +57,7 @@ fn start(
 ) -> BoxFuture<'static, anyhow::Result<(ServiceHandle, RunningService)>> {
     Box::pin(async move {
         let health = plan.health.clone();
-        let (mut running, handle) = plan.start(store, Owner::Application).await?;
+        let (mut running, handle) = plan.start(store, Owner::Application, CancellationToken::new()).await?;
         let (stop, stop_requested) = oneshot::channel();
         // On its own task, the service also reacts to a failure while the application is not waiting for it.
         let task = tokio::spawn(async move {

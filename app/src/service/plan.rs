@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use einmal::__private::{Confirmations, confirm};
 use einmal::outbox::Outbox;
 use einmal::relay::{Destination, Relay};
 use einmal::worker::HealthCell;
 use einmal::{Clock, DedupStore, InvalidSetting};
 use futures_util::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
 
 use super::environment::Variables;
 use super::handle::ServiceHandle;
@@ -42,6 +44,17 @@ pub(super) enum Owner {
     Service,
     Application,
 }
+
+#[derive(Debug)]
+struct Interrupted;
+
+impl std::fmt::Display for Interrupted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the service was shut down before it had started")
+    }
+}
+
+impl std::error::Error for Interrupted {}
 
 pub(super) struct Plan {
     pub(super) parts: Vec<BuildPart>,
@@ -91,7 +104,21 @@ impl Plan {
 
     /// This stays generic, because `shutdown` need not be `Send`.
     pub(super) async fn run_until(self, store: ErasedStore, shutdown: impl Future) -> anyhow::Result<()> {
-        let (mut running, _) = self.start(store, Owner::Service).await?;
+        let mut shutdown = std::pin::pin!(shutdown);
+        let interrupt = CancellationToken::new();
+        let mut start = self.start(store, Owner::Service, interrupt.clone());
+        let (mut running, _) = tokio::select! {
+            biased;
+            started = &mut start => started?,
+            _ = &mut shutdown => {
+                interrupt.cancel();
+                return match start.await {
+                    Ok((running, _)) => running.shut_down(None).await,
+                    Err(error) if error.is::<Interrupted>() => Ok(()),
+                    Err(error) => Err(error),
+                };
+            }
+        };
         let failure = tokio::select! {
             _ = shutdown => None,
             error = running.first_failure() => Some(error),
@@ -99,13 +126,20 @@ impl Plan {
         running.shut_down(failure).await
     }
 
+    /// `interrupt` ends the checks, which wait for an unavailable store.
     pub(super) fn start(
         self,
         store: ErasedStore,
         owner: Owner,
+        interrupt: CancellationToken,
     ) -> BoxFuture<'static, anyhow::Result<(Running, ServiceHandle)>> {
         Box::pin(async move {
-            match self.build(store.for_parts, owner) {
+            let checked = async {
+                let (mut parts, handle) = self.build(store.for_parts, owner)?;
+                interrupt.run_until_cancelled(parts.check()).await.ok_or(Interrupted)??;
+                anyhow::Ok((parts, handle))
+            };
+            match checked.await {
                 Ok((parts, handle)) => Ok((parts.start(store.to_close), handle)),
                 Err(error) => {
                     // The cause of the failed start matters more than an error from closing.
@@ -120,6 +154,7 @@ impl Plan {
         let mut variables = Variables::from_process();
         logs::start(variables.json_logs(), owner);
         variables.check()?;
+        let confirmations = Confirmations::parse("EINMAL_ACCEPT", &variables.accepted)?;
         #[cfg(feature = "http")]
         let serves_http = !self.servers.is_empty();
         #[cfg(not(feature = "http"))]
@@ -135,6 +170,7 @@ impl Plan {
         super::metrics::forwarder::install();
         let outbox = self.build_outbox();
         let mut wiring = Wiring::new(store, variables, outbox, deadline.drain(), self.traces);
+        confirm(&wiring.local, confirmations);
         wiring.clock = self.clock;
         #[cfg(any(feature = "api", feature = "webhook"))]
         {
@@ -177,6 +213,7 @@ impl Plan {
         #[cfg(not(feature = "ops"))]
         let ops = Vec::from_iter(store_watch);
         let parts = Parts {
+            checks: wiring.checks,
             intake: wiring.parts,
             stop_intake: wiring.stop,
             stop_serving: wiring.stop_serving,
@@ -209,7 +246,7 @@ fn build_relay(
     if destinations.is_empty() {
         return Ok(None);
     }
-    let mut relay = Relay::builder(Arc::clone(&wiring.store));
+    let mut relay = Relay::builder(Arc::clone(&wiring.store)).accept(&wiring.variables.accepted);
     let mut names = Vec::new();
     for (name, destination) in destinations {
         relay = relay.destination(&name, destination);

@@ -116,6 +116,8 @@ pub(super) type DrainRoutes = Box<dyn FnOnce(Duration) -> BoxFuture<'static, ()>
 
 /// The parts of a service, built but not yet started.
 pub(super) struct Parts {
+    /// The checks that must pass before any part starts.
+    pub(super) checks: Vec<Part>,
     /// The parts that take in work: consumers, HTTP servers and the user's tasks.
     pub(super) intake: Vec<Part>,
     pub(super) stop_intake: CancellationToken,
@@ -129,8 +131,16 @@ pub(super) struct Parts {
 }
 
 impl Parts {
+    pub(super) async fn check(&mut self) -> anyhow::Result<()> {
+        for (name, check) in self.checks.drain(..) {
+            check.await.with_context(|| format!("{name} can't start"))?;
+        }
+        let Some((relay, _)) = &self.relay else { return Ok(()) };
+        relay.check_targets().await.map_err(without_repeats).with_context(|| format!("{RELAY} can't start"))
+    }
+
     pub(super) fn start(self, store: Box<dyn DedupStore>) -> Running {
-        let Self { intake, stop_intake, stop_serving, mounted, relay, ops, deadline } = self;
+        let Self { intake, stop_intake, stop_serving, mounted, relay, ops, deadline, .. } = self;
         let stop_relay = CancellationToken::new();
         let stop_intake = stop_intake.drop_guard();
         let stop_serving = stop_serving.drop_guard();

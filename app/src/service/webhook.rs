@@ -1,11 +1,13 @@
 //! Mounts webhook receivers on a service's HTTP server, and drains their handlers at shutdown.
 
 use std::any::{Any, TypeId};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::routing::post_service;
+use einmal::__private::check_webhook;
 use einmal::jobs::JobWorker;
-use einmal::{DedupStore, InvalidSetting};
+use einmal::{DedupStore, InvalidSetting, SystemClock};
 use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
 
 use super::Service;
@@ -130,6 +132,12 @@ where
                 span.record("messaging.system", "webhook");
                 (traces.on_delivery)(span, delivery);
             });
+        }
+        if let Some(ids) = receiver.__private_id_settings() {
+            let clock = wiring.clock.clone().unwrap_or_else(|| Arc::new(SystemClock));
+            let check = check_webhook(Arc::clone(&wiring.store), wiring.local.clone(), clock, ids);
+            let check = async move { check.await.map_err(without_repeats) };
+            wiring.checks.push((format!("the webhook {path}"), Box::pin(check)));
         }
         let built = check_path(&path, wiring).and_then(|()| build(receiver, wiring, &path));
         let receiver = built.with_context(|| format!("the webhook {path} can't start"))?;

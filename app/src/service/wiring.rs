@@ -3,11 +3,13 @@
 use std::any::TypeId;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
-use einmal::worker::{Adapter, HealthCell, Summary, WorkerBuilder};
+use einmal::store::LocalState;
+use einmal::worker::{Adapter, HealthCell, IssueKind, Summary, WorkerBuilder};
 use einmal::{Clock, DedupStore, Delivery, Run};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -49,6 +51,12 @@ pub(crate) struct TraceHooks {
 
 pub(crate) struct Wiring {
     pub(crate) store: Arc<dyn DedupStore>,
+    /// The store's own state, or a substitute if it has none.
+    pub(crate) local: LocalState,
+    /// The checks that must pass before any part starts.
+    pub(crate) checks: Vec<Part>,
+    /// Whether the service has a consumer whose broker drops messages while it is away.
+    pub(crate) must_keep_running: Arc<AtomicBool>,
     pub(crate) variables: Variables,
     pub(crate) outbox: Option<Outbox>,
     /// How long running handlers may continue after `stop`.
@@ -83,6 +91,9 @@ impl Wiring {
     ) -> Self {
         let health = store.local_state().map(|state| (STORE.to_owned(), state.health().clone()));
         Self {
+            local: store.local_state().cloned().unwrap_or_default(),
+            checks: Vec::new(),
+            must_keep_running: Arc::default(),
             store,
             variables,
             outbox,
@@ -103,11 +114,11 @@ impl Wiring {
         }
     }
 
-    /// Gives a worker the service's clock, drain period and outbox.
+    /// Gives a worker the service's clock, drain period, confirmations and outbox.
     pub(crate) fn with_defaults<A: Adapter>(&self, builder: WorkerBuilder<A>) -> WorkerBuilder<A> {
         let builder = self.clock.clone().into_iter().fold(builder, WorkerBuilder::clock);
         self.warn_if_unused(builder.explicit_drain());
-        let builder = builder.drain(self.drain);
+        let builder = builder.drain(self.drain).accept(&self.variables.accepted);
         self.outbox.clone().into_iter().fold(builder, WorkerBuilder::outbox)
     }
 
@@ -137,15 +148,27 @@ impl Wiring {
         sees_duplicates: bool,
         run: BoxFuture<'static, anyhow::Result<Summary>>,
     ) {
-        self.health.push((name.clone(), health));
+        self.health.push((name.clone(), health.clone()));
         let stop = self.stop.clone();
+        let must_keep_running = Arc::clone(&self.must_keep_running);
         self.add_part(name.clone(), async move {
-            let summary = run.await?;
+            let result = run.await;
+            if result.is_err() && stops_alone(&health, must_keep_running.load(Ordering::Relaxed)) {
+                stop.cancelled().await;
+            }
+            let summary = result?;
             anyhow::ensure!(stop.is_cancelled(), "its source of messages has ended");
             log_summary(&name, &summary, sees_duplicates);
             Ok(())
         });
     }
+}
+
+/// Returns whether a worker that has ended did so at a hazard, for which the other parts of its service don't stop.
+fn stops_alone(health: &HealthCell, must_keep_running: bool) -> bool {
+    let was_refused = health.issue(IssueKind::StartCheck).is_reported();
+    health.read().live
+        && (health.issue(IssueKind::Stopped).is_reported() || (was_refused && must_keep_running))
 }
 
 /// Logs the result of every delivery, so that the other figures add up to `deliveries`. Rare results appear only if

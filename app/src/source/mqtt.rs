@@ -167,6 +167,10 @@ impl Source for MqttTopics {
         format!("the MQTT consumer {}", self.name)
     }
 
+    fn must_keep_running(&self) -> bool {
+        true
+    }
+
     fn span_fields(&self) -> SpanFields {
         system_field("mqtt")
     }

@@ -7,4 +7,5 @@ pub(super) mod isolation;
 pub(super) mod late_messages;
 pub(crate) mod rebuild;
 pub(super) mod recover;
+pub(crate) mod replay;
 pub(super) mod start;

@@ -31,6 +31,8 @@ kinds! {
     IssueKind {
         // Workers and handlers
         Fatal = "fatal",
+        StartCheck = "start check",
+        Stopped = "stopped",
         Stalled = "stalled",
         NoProgress = "no progress",
         Retries = "retries",

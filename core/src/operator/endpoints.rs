@@ -16,6 +16,7 @@ use crate::store::local::endpoints::{Endpoint, EndpointReport, REPORTS};
 /// Reports the failures of a webhook in `wait` mode, in the same health cell as its unusable messages.
 pub fn monitor_webhook(idempotent: &ErasedIdempotent) {
     let flow = &idempotent.flow;
+    flow.origins.register(&flow.identifier.scope);
     flow.reports
         .endpoint
         .get_or_init(|| register(flow, flow.identifier.scope.clone(), "webhook in wait mode", false));

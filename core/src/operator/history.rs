@@ -18,7 +18,6 @@ use crate::error::StoreError;
 use crate::message::id::Scope;
 use crate::store::queue::ListKind;
 use crate::store::system_tables::{Row, Table};
-use crate::store::timed::TimedStore;
 
 pub(crate) use recorder::Recorder;
 
@@ -185,11 +184,6 @@ fn downsample(series: Series, now: u64) -> Series {
         }
     }
     retained
-}
-
-/// Returns the age of the first row, if any worker has ever recorded its work.
-pub(crate) async fn oldest_history(store: &TimedStore) -> Result<Option<Duration>, StoreError> {
-    Ok(store.rows(HISTORY.queue(), ListKind::Dead).next().await?.map(|row| row.age))
 }
 
 impl Operator {

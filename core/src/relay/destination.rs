@@ -59,6 +59,12 @@ pub trait Destination: Send + Sync + 'static {
         "einmal"
     }
 
+    /// Returns the topic, queue, subject or URL, without the broker's address and without credentials.
+    #[doc(hidden)]
+    fn __private_target(&self) -> Option<String> {
+        None
+    }
+
     /// Delivers one message together with its [ID](Outgoing::id). `Ok` means that the receiver has durably accepted
     /// it.
     ///
@@ -83,6 +89,10 @@ impl<D: Destination + ?Sized> Destination for Arc<D> {
 
     fn messaging_system(&self) -> &'static str {
         (**self).messaging_system()
+    }
+
+    fn __private_target(&self) -> Option<String> {
+        (**self).__private_target()
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {

@@ -12,12 +12,14 @@
 //! - `closing` lets a service wait for the other users of its store.
 //! - `endpoints` tracks and reports the handlers that run while an HTTP client waits.
 //! - `origins` detects scopes that receive messages from several sources.
+//! - `hazards` has the operator's confirmations, and the scopes that this process runs.
 //! - `restores` detects a store that was restored from a backup.
 
 pub(crate) mod closing;
 pub(crate) mod endpoints;
 mod forecast;
 pub(crate) mod growth;
+pub(crate) mod hazards;
 mod key_table;
 mod maintenance;
 pub(crate) mod origins;
@@ -72,6 +74,7 @@ struct State {
     health: HealthCell,
     step_durability: step_durability::StepDurability,
     origins: Registry,
+    hazards: Mutex<hazards::Knowledge>,
     restore_check: restores::RestoreCheck,
     endpoints: endpoints::Endpoints,
     originals: AssertUnwindSafe<super::originals::Cache>,

@@ -20,6 +20,10 @@
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:id-rules` | where a scope finds the message IDs of a topic or queue | JSON |
 //! | `einmal:offsets` | a topic for which the consumer group of a scope has had a committed offset | JSON |
+//! | `einmal:consumers` | the first start of a log's consumer | JSON |
+//! | `einmal:positions` | the offsets that a scope has committed in a topic or stream | JSON |
+//! | `einmal:gaps` | a consumer whose position was past the end of its stream | JSON |
+//! | `einmal:targets` | the hash of a target that a destination's name has had | JSON |
 //! | `einmal:database` | the identity of the database in which the store was last used | JSON |
 //! | `einmal:unsubscribed` | stored messages whose topics no worker of their scope consumes | JSON |
 //! | `einmal:rebuilds` | the position at which a scope took over from another | JSON |

@@ -11,6 +11,7 @@ mod service;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::check::hazard::Confirmations;
 use crate::error::InvalidSetting;
 use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
 use crate::flow::claim::single_write::InboxMode;
@@ -32,6 +33,7 @@ use crate::outbox::Outbox;
 use crate::policy::Policy;
 use crate::settings::Settings;
 use crate::store::DedupStore;
+use crate::store::local::hazards::confirm;
 use crate::store::transactional::TransactionalStore;
 
 use super::{DurableRetries, Lanes, Limits, Worker, WorkerConfig};
@@ -135,6 +137,7 @@ pub struct WorkerBuilder<A: Adapter> {
     adapter: A,
     scope: Option<Scope>,
     rebuild: Option<Rebuild>,
+    accepted: Vec<String>,
     default_lanes: Lanes,
     chosen: Chosen<A::Letters>,
 }
@@ -152,7 +155,14 @@ impl<A: Adapter> WorkerBuilder<A> {
             choices: Choices::default(),
             batch_needs: None,
         };
-        Self { adapter, scope: None, rebuild: None, default_lanes: worker.lanes, chosen }
+        Self {
+            adapter,
+            scope: None,
+            rebuild: None,
+            accepted: Vec::new(),
+            default_lanes: worker.lanes,
+            chosen,
+        }
     }
 
     pub(crate) const fn adapter(&self) -> &A {
@@ -176,6 +186,16 @@ impl<A: Adapter> WorkerBuilder<A> {
     #[doc(alias("replay", "rewind"))]
     pub fn rebuilds(mut self, previous: impl Into<Rebuild>) -> Self {
         self.rebuild = Some(previous.into());
+        self
+    }
+
+    /// Confirms a change at which the worker has stopped with a [`WorkerError::Hazard`](super::WorkerError::Hazard).
+    /// Pass the `value` that the error has printed, which is valid for three days. An empty one confirms nothing.
+    ///
+    /// A service reads this value from the variable `EINMAL_ACCEPT`.
+    #[doc(alias("confirm", "EINMAL_ACCEPT"))]
+    pub fn accept(mut self, value: impl Into<String>) -> Self {
+        self.accepted.push(value.into());
         self
     }
 
@@ -439,7 +459,8 @@ pub fn build_worker<A: Adapter>(
     store: Arc<dyn DedupStore>,
     handler: Arc<dyn Run>,
 ) -> Result<A::Worker, A::Error> {
-    let WorkerBuilder { adapter, scope, rebuild, default_lanes, mut chosen } = builder;
+    let WorkerBuilder { adapter, scope, rebuild, accepted, default_lanes, mut chosen } = builder;
+    let confirmations = Confirmations::parse("accept", &accepted.join(","))?;
     let has_broker = adapter.has_broker();
     let scope = match scope {
         Some(scope) => scope,
@@ -453,7 +474,17 @@ pub fn build_worker<A: Adapter>(
     chosen.fit_batches(&*handler, &*store, adapter.__private_has_partition_quotas());
     let config = chosen.worker;
     let choices = chosen.choices.clone();
-    let parts = WorkerParts { store, handler, scope, rebuild, default_lanes, config, choices, has_broker };
+    let parts = WorkerParts {
+        store,
+        handler,
+        scope,
+        rebuild,
+        confirmations,
+        default_lanes,
+        config,
+        choices,
+        has_broker,
+    };
     adapter.join(chosen, |settings| parts.build(settings))
 }
 
@@ -470,6 +501,7 @@ struct WorkerParts {
     handler: Arc<dyn Run>,
     scope: Scope,
     rebuild: Option<Rebuild>,
+    confirmations: Confirmations,
     default_lanes: Lanes,
     config: WorkerConfig,
     choices: Choices,
@@ -478,7 +510,17 @@ struct WorkerParts {
 
 impl WorkerParts {
     fn build(self, mut settings: Settings) -> Result<Worker, InvalidSetting> {
-        let Self { store, handler, scope, rebuild, default_lanes, config, choices, has_broker } = self;
+        let Self {
+            store,
+            handler,
+            scope,
+            rebuild,
+            confirmations,
+            default_lanes,
+            config,
+            choices,
+            has_broker,
+        } = self;
         if let Some(rebuild) = rebuild {
             settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
         }
@@ -506,6 +548,7 @@ impl WorkerParts {
                  there; run only one worker process, or use a shared store"
             );
         }
-        Worker::from_flow(flow, handler, config, order_rule)
+        confirm(flow.client.store.local(), confirmations);
+        Worker::from_flow(flow, handler, config, order_rule).map(Worker::with_start_check)
     }
 }

@@ -26,7 +26,7 @@ mod calls;
 mod client;
 mod collect;
 mod demand;
-pub(crate) mod discards;
+mod discards;
 mod fetch;
 mod held;
 mod lag;
@@ -179,6 +179,9 @@ fn run(
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<Summary, PullWorkerError>> {
     Box::pin(async move {
+        if let Some(result) = worker.check_start(&shutdown).await {
+            return Ok(result?);
+        }
         let consumer = Arc::new(Consumer::new(&worker, client));
         let (sender, source) = source::channel(&consumer);
         let fetching = spawn(&consumer, fetch::run(Arc::clone(&worker), Arc::clone(&consumer), sender));
@@ -191,6 +194,7 @@ fn run(
         consumer.drained.raise();
         rescuing.await.map_err(WorkerError::Panicked)?;
         calling.await.map_err(WorkerError::Panicked)?;
+        consumer.shared.flow.replay.save_at_shutdown(&consumer.shared.flow).await;
         leasing.abort();
         let _ = leasing.await;
         if let Some(lease) = consumer.lease.send_replace(None) {

@@ -41,6 +41,6 @@ async fn main() -> anyhow::Result<()> {
     let schema = "CREATE TABLE IF NOT EXISTS public.ledger (account bigint, cents bigint)";
     sqlx::query(schema).execute(&pool).await?;
 
-    let payments = Kafka::from_env()?.subscribe("payments", "ledger").id_at("/id").order_by_key();
+    let payments = Kafka::from_env()?.subscribe("payments", "inbox").id_at("/id").order_by_key();
     Service::builder(store::inbox(pool).await?).consume(payments, handler(record)).run().await
 }

@@ -26,7 +26,7 @@ async fn book(Json(payment): Json<Payment>) -> anyhow::Result<()> {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     // A message is a duplicate if its field `id` is already in the store, which is a directory.
-    let payments = Kafka::from_env()?.subscribe("payments", "ledger").id_at("/id").order_by_key();
+    let payments = Kafka::from_env()?.subscribe("payments", "books").id_at("/id").order_by_key();
     // sled needs a persistent volume, and serves one replica.
     Service::builder(store::sled("kafka-store").await?).consume(payments, handler(book)).run().await
 }

@@ -167,7 +167,7 @@ async fn main() -> anyhow::Result<()> {
         .configure(|layer| layer.lease(Duration::from_secs(10)));
     Service::builder(store::inbox(pool).await?)
         .api_in_tx(api)
-        // Named after its topic, because services that share a store and a name deliver each other's messages.
+        // The name belongs to the whole store, so it is that of the topic.
         .destination(&topic, Kafka::from_env()?.destination(&topic)?)
         .serve(var("LISTEN")?, Router::new())
         .run()

@@ -341,6 +341,11 @@ impl Destination for WebhookDestination {
         "webhook"
     }
 
+    fn __private_target(&self) -> Option<String> {
+        let Target::One { endpoint, .. } = &self.to else { return Some("webhooks".to_owned()) };
+        Some(format!("webhook {}{}", endpoint.url.origin, endpoint.url.path.path()))
+    }
+
     fn policy(&self) -> DeliveryPolicy {
         self.policy
     }

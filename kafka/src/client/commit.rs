@@ -13,19 +13,22 @@ use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{Offset, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::context::{GroupContext, code};
+use crate::client::survey::{self, SurveyRequest};
 use crate::offsets::NextOffset;
 use crate::source::{Command, Epoch, TopicPartition};
 
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) enum CommitJob {
     Commit(Vec<OffsetCommit>),
     LookUp(Vec<(Arc<TopicPartition>, Epoch)>),
+    Survey(SurveyRequest),
 }
 
 /// The offset to commit for one partition.
@@ -57,6 +60,9 @@ pub(crate) fn run(
                     latest_commits.extend(due.into_iter().map(|entry| (entry.tp.clone(), entry)))
                 }
                 CommitJob::LookUp(partitions) => lookups.extend(partitions),
+                CommitJob::Survey(request) => {
+                    _ = results.send(Command::Surveyed(survey::run(consumer, &request)))
+                }
             }
         }
         commit(consumer, latest_commits.into_values().collect(), results);
@@ -85,14 +91,17 @@ fn look_up(
         committed.inspect_err(|error| tracing::debug!(%error, "committed offsets could not be read"));
     for (tp, epoch) in lookups {
         let found = committed.as_ref().ok().and_then(|list| list.find_partition(&tp.topic, tp.partition));
-        let result = found.filter(|found| found.error().is_ok()).ok_or(()).map(|found| {
-            // rdkafka panics on metadata that is not UTF-8, which another client may have committed.
-            let metadata =
-                || catch_unwind(AssertUnwindSafe(|| found.metadata().to_owned())).unwrap_or_default();
-            matches!(found.offset(), Offset::Offset(_)).then(metadata)
-        });
+        let result =
+            found.filter(|found| found.error().is_ok()).ok_or(()).map(|found| committed_offset(&found));
         let _ = results.send(Command::LookedUp { tp, epoch, result });
     }
+}
+
+/// Returns the offset and its metadata, if the partition has one.
+pub(crate) fn committed_offset(element: &TopicPartitionListElem<'_>) -> Option<(i64, String)> {
+    let Offset::Offset(offset) = element.offset() else { return None };
+    // rdkafka panics on metadata that is not UTF-8, which another client may have committed.
+    Some((offset, catch_unwind(AssertUnwindSafe(|| element.metadata().to_owned())).unwrap_or_default()))
 }
 
 fn commit(consumer: &BaseConsumer<GroupContext>, mut due: Vec<OffsetCommit>, results: &Sender<Command>) {
@@ -107,8 +116,8 @@ fn commit(consumer: &BaseConsumer<GroupContext>, mut due: Vec<OffsetCommit>, res
         }
         result => {
             let error = result.err();
-            for OffsetCommit { tp, epoch, next, .. } in due {
-                let _ = results.send(Command::Committed { tp, epoch, next, error });
+            for OffsetCommit { tp, epoch, next, metadata, .. } in due {
+                let _ = results.send(Command::Committed { tp, epoch, next, metadata, error });
             }
         }
     }

@@ -20,6 +20,7 @@ use crate::client::context::{GroupContext, code};
 use crate::client::corrupt_batch::{PartitionPosition, describe_candidates};
 use crate::client::single_partitions::SinglePartitions;
 use crate::client::state::{RestartReason, SETTLE_POLL_INTERVAL, now};
+use crate::client::survey;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::message::detach;
 use crate::names;
@@ -111,6 +112,7 @@ impl<'a> Poller<'a> {
             let maintenance_due = now >= self.next_maintenance;
             if maintenance_due {
                 self.next_maintenance = now + MAINTENANCE_INTERVAL;
+                survey::join_if_allowed(self.consumer)?;
                 self.check_start_offsets(now);
                 self.maintain_ledger();
                 self.pause_and_resume();
@@ -235,7 +237,7 @@ impl<'a> Poller<'a> {
 
     fn receive(&self, message: &BorrowedMessage<'_>) -> Polled {
         let cluster =
-            || self.consumer.client().fetch_cluster_id(Duration::ZERO).map(|id| format!("cluster {id}"));
+            || self.consumer.client().fetch_cluster_id(Duration::ZERO).as_deref().map(survey::location);
         let origin = self.origin.get_or_init(|| Origin::new("Kafka topic", cluster())).clone();
         let name = message.topic();
         let number = message.partition();

@@ -33,6 +33,20 @@ impl Log for KafkaLog {
         self.0.topics().iter().any(|subscribed| matches(subscribed, std::iter::once(topic)))
     }
 
+    fn is_surveyed(&self) -> bool {
+        true
+    }
+
+    fn describe_reset(&self, positions: &[Position]) -> String {
+        let line = |at: &Position| Some(format!("{},{},{}", at.source(), at.partition()?, at.offset()?));
+        format!(
+            "The group's offsets were lost or reset. To restore them, stop all its consumers, and run `printf '%s\\n' \
+             {} > offsets.csv` and `kafka-consumer-groups.sh --bootstrap-server BROKERS --group GROUP --reset-offsets \
+             --from-file offsets.csv --execute`",
+            Vec::from_iter(positions.iter().filter_map(line)).join(" ")
+        )
+    }
+
     async fn progress(&self, group: &str) -> Result<LogProgress, String> {
         self.query(group, Self::read_progress).await
     }

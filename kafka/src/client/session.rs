@@ -10,8 +10,9 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 
 use crate::client::context::GroupContext;
 use crate::client::state::{ConsumerState, RestartReason, SETTLE_POLL_INTERVAL, now};
+use crate::client::survey::{self, PendingJoin};
 use crate::client::threads::{Completion, Threads};
-use crate::client::{commit, metadata, probe, subscription};
+use crate::client::{commit, metadata, probe};
 use crate::config::KafkaConfig;
 use crate::error::{KafkaError, KafkaErrorKind};
 use crate::source::Command;
@@ -29,7 +30,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Creates a client, subscribes it and starts its helper threads. After an error, the caller must call
+    /// Creates a client, subscribes it if it may, and starts its helper threads. After an error, the caller must call
     /// [`ConsumerState::stop_helper_threads`].
     pub(crate) fn start(
         config: &KafkaConfig,
@@ -48,13 +49,13 @@ impl Session {
         consumer.set_nonempty_callback(move || {
             let _ = wake.send(Command::Poll);
         });
-        let topics = subscription::for_client(config);
-        let topics: Vec<&str> = topics.iter().map(String::as_str).collect();
-        consumer.subscribe(&topics).map_err(setup("the Kafka client could not subscribe"))?;
-        tracing::info!(
-            ?topics,
-            "waiting for partitions; if a member was killed, this takes until its session timeout (45 s by default) expires"
-        );
+        {
+            let mut state = consumer.context().state();
+            state.pending_join = Some(PendingJoin::new(config, state.stopped.clone()));
+        }
+        if consumer.context().state().deployment.may_read() {
+            survey::join_if_allowed(&consumer)?;
+        }
 
         let consumer = Arc::new(consumer);
         let (committer, jobs) = channel();

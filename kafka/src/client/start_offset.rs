@@ -18,6 +18,7 @@ impl ConsumerState {
     /// client keeps the positions and leader epochs of the deleted topic, and ignores the lower epochs of the new
     /// one.
     pub(crate) fn observe_topic_id(&mut self, topic: &str, id: &str) {
+        self.deployment.observe_log(topic, id);
         if !self.topic_ids.observe(topic, id) {
             return;
         }
@@ -52,7 +53,6 @@ impl ConsumerState {
                 StartCheck::Found(metadata) if can_compare() => {
                     if metadata.as_deref().is_some_and(|metadata| self.topic_ids.id_in(metadata).is_some()) {
                         self.log_check.expects_topic_ids = true;
-                        self.deployment.observe_own_position(&format!("the consumer group {:?}", self.group));
                     }
                     match self.topic_ids.must_rewind(topic, metadata.as_deref()) {
                         true => StartCheck::Rewind { retry_at: now },
@@ -72,13 +72,17 @@ impl ConsumerState {
         rewinds
     }
 
-    /// Records the result of a lookup: the metadata of the committed offset, if the partition has one.
+    /// Records the result of a lookup: the committed offset and its metadata, if the partition has one.
     pub(crate) fn looked_up(
         &mut self,
         tp: &TopicPartition,
         epoch: Epoch,
-        result: Result<Option<String>, ()>,
+        result: Result<Option<(i64, String)>, ()>,
     ) {
+        if let Ok(Some((offset, metadata))) = &result {
+            self.observe_position(tp, *offset, metadata);
+        }
+        let result = result.map(|found| found.map(|(_, metadata)| metadata));
         if let Some(partition) = self.ledger.live(tp, epoch) {
             let cluster = self.topic_ids.cluster.as_deref();
             match &result {
@@ -88,6 +92,13 @@ impl ConsumerState {
             }
             partition.start =
                 result.map_or(StartCheck::Unchecked { retry_at: now() + RETRY_AFTER }, StartCheck::Found);
+        }
+    }
+
+    /// Reports a committed offset, if its metadata shows which topic it belongs to.
+    pub(crate) fn observe_position(&self, tp: &TopicPartition, next: i64, metadata: &str) {
+        if let Some(id) = self.topic_ids.id_in(metadata) {
+            self.deployment.observe_commit(&tp.topic, id, &[], tp.partition, next);
         }
     }
 

@@ -25,6 +25,7 @@ use crate::client::probe;
 use crate::client::resets::Reset;
 use crate::client::stalls::Stalls;
 use crate::client::subscription::SubscriptionCheck;
+use crate::client::survey::PendingJoin;
 use crate::client::throttles::Throttles;
 use crate::client::topic_ids::TopicIds;
 use crate::client::topics::TopicEvent;
@@ -101,6 +102,7 @@ pub(crate) struct ConsumerState {
     pub(crate) stalls: Stalls,
     pub(crate) throttles: Throttles,
     pub(crate) subscription: SubscriptionCheck,
+    pub(crate) pending_join: Option<PendingJoin>,
     pub(crate) topic_ids: TopicIds,
     pub(crate) lost_offsets: LostOffsets,
     pub(crate) log_check: LogCheck,
@@ -151,6 +153,7 @@ impl ConsumerState {
             throttles: Throttles::default(),
             subscription: SubscriptionCheck::new(config),
             topic_ids: TopicIds::new(config.requires_committed_offset()),
+            pending_join: None,
             lost_offsets: LostOffsets::default(),
             log_check: LogCheck::new(protocol::is_consumer(&config.client)),
             restart: None,
@@ -177,7 +180,13 @@ impl ConsumerState {
                 Command::Dropped(reference) => self.ledger.dropped(&reference, now(), self.limits.drain),
                 Command::Offloaded(reference) => self.ledger.offloaded(&reference),
                 Command::Refetch(reference, reply) => self.ledger.refetch(&reference, reply),
-                Command::Committed { tp, epoch, next, error } => self.committed(&tp, epoch, next, error),
+                Command::Committed { tp, epoch, next, metadata, error } => {
+                    if let Some(metadata) = metadata.filter(|_| error.is_none()) {
+                        self.observe_position(&tp, next.get(), &metadata);
+                    }
+                    self.committed(&tp, epoch, next, error);
+                }
+                Command::Surveyed(sources) => self.surveyed(sources),
                 Command::Metadata { is_reachable, found_topics } => {
                     self.metadata_pending = false;
                     if is_reachable {

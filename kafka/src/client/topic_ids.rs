@@ -10,6 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The `debug` context in which librdkafka logs a new topic ID.
 pub(crate) const DEBUG_CONTEXT: &str = "topic";
 
+/// The start of the metadata of every commit.
+pub(crate) const METADATA_PREFIX: &str = "einmal:";
+
 /// What librdkafka logs in place of an ID that it does not know.
 const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
@@ -56,7 +59,7 @@ impl TopicIds {
     }
 
     fn prefix(&self) -> Option<String> {
-        Some(format!("einmal:{}:", self.cluster.as_ref()?))
+        Some(format!("{METADATA_PREFIX}{}:", self.cluster.as_ref()?))
     }
 
     /// Returns the metadata for a commit to this topic.

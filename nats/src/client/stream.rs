@@ -7,6 +7,9 @@ use crate::subject;
 
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Stream {
+    /// Tells this stream from an earlier one of the same name.
+    #[serde(default)]
+    pub(crate) created: String,
     pub(crate) config: StreamConfig,
     pub(crate) state: StreamState,
     #[serde(default)]
@@ -83,6 +86,11 @@ impl Stream {
     pub(crate) fn is_covered_by(&self, filters: &[&str]) -> bool {
         let is_covered = |stored: &String| filters.iter().any(|filter| subject::covers(filter, stored));
         filters == [">"] || self.subjects().is_some_and(|all| all.iter().all(is_covered))
+    }
+
+    /// Returns the ID under which Einmal stores its position.
+    pub(crate) fn id(&self) -> String {
+        format!("{} {}", self.config.name, self.created)
     }
 
     /// Returns whether another message of average size would exceed a limit.

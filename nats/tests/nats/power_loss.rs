@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::check::Finding;
-use einmal::{MemoryStore, Policy};
-use einmal_nats::{NatsConfigBuilder, NatsWorker, check};
-use einmal_tests::running::{Running, Runs};
+use einmal::{Policy, SledConfig, SledStore};
+use einmal_nats::{NatsConfig, NatsConfigBuilder, NatsWorker, check};
+use einmal_tests::running::{Running, Runs, until};
 use serde_json::{Value, json};
 
 use crate::cluster::proxy;
-use crate::fixture::{Nats, builder, subscribe, until_healthy};
+use crate::fixture::{Nats, builder};
 
 const SKIPS: &str = "skips new messages";
 
@@ -31,7 +31,8 @@ fn copy_files(from: &Path, to: &Path) {
 
 struct Incident {
     nats: Nats,
-    store: MemoryStore,
+    store: SledStore,
+    _folder: tempfile::TempDir,
     runs: Runs,
     /// The server's time of the last message that survived.
     time: Value,
@@ -42,10 +43,12 @@ impl Incident {
     async fn new(retention: &str) -> Option<Self> {
         let nats = Nats::start("").await?;
         nats.replace_stream(json!({ "retention": retention })).await;
-        nats.create_consumer(json!({})).await;
+        nats.create_consumer(json!({ "max_ack_pending": 777 })).await;
         let files = nats.server.folder().join("jetstream/$G/streams/orders/msgs");
         let synced = tempfile::tempdir().unwrap();
-        let mut this = Self { nats, store: MemoryStore::default(), runs: Runs::default(), time: Value::Null };
+        let folder = tempfile::tempdir().unwrap();
+        let store = SledStore::open(SledConfig::new(folder.path()).unwrap()).await.unwrap();
+        let mut this = Self { nats, store, _folder: folder, runs: Runs::default(), time: Value::Null };
 
         this.nats.send_numbered(0..60).await;
         this.time = this.nats.api("STREAM.INFO.orders", Value::Null).await["state"]["last_ts"].take();
@@ -63,8 +66,12 @@ impl Incident {
         Some(this)
     }
 
+    fn start_with(&self, config: NatsConfigBuilder) -> Running<NatsWorker> {
+        Running::start(builder(config).build(self.store.clone(), self.runs.counter()).unwrap())
+    }
+
     fn start(&self) -> Running<NatsWorker> {
-        Running::start(builder(self.nats.config()).build(self.store.clone(), self.runs.counter()).unwrap())
+        self.start_with(self.nats.config())
     }
 
     async fn handle_all(&self) {
@@ -83,42 +90,77 @@ impl Incident {
         self.nats.create_consumer(settings).await;
     }
 
-    async fn assert_repaired(&self) {
+    async fn assert_repaired(&self, messages: usize) {
+        until("the skipped messages", || Ok(self.runs.ids() == messages)).await.unwrap();
         self.nats.until_settled().await;
-        assert_eq!((self.runs.ids(), self.runs.again()), (110, 0));
+        assert_eq!(self.runs.again(), 0);
         assert_eq!(failures(self.nats.config()).await, []);
     }
 }
 
 #[tokio::test]
-async fn consumer_past_the_end_is_reported_until_it_is_recreated_from_the_power_loss() {
+async fn foreign_consumer_past_the_end_stops_even_after_the_gap_has_closed() {
     let Some(incident) = Incident::new("limits").await else { return };
-    let running = incident.start();
     if incident.skips() {
         let found = failures(incident.nats.config()).await;
-        let reason = running.until_degraded("position 100 is past the stream's end at 70").await.unwrap();
         assert_eq!(found.len(), 1, "{found:?}");
-        assert!(reason.contains(&found[0].to_string()) && reason.contains("start time"), "{reason}");
+        for more in [110..150, 0..0] {
+            let error = format!("{:#}", incident.start().end().await.unwrap_err());
+            assert!(error.contains(&found[0].to_string()) && error.contains("start time"), "{error}");
+            assert!(error.contains(SKIPS), "{error}");
+            incident.nats.send_numbered(more).await;
+        }
         assert_eq!(incident.runs.ids(), 100);
-        // This worker does not declare its consumer, so it can keep running to show that the issue clears.
         let from_then = json!({ "deliver_policy": "by_start_time", "opt_start_time": incident.time });
         incident.recreate_consumer(from_then).await;
+    } else {
+        incident.nats.send_numbered(110..150).await;
     }
-    until_healthy(&running).await;
-    incident.assert_repaired().await;
+    let _running = incident.start();
+    incident.assert_repaired(150).await;
 }
 
 #[tokio::test]
-async fn consumer_of_a_work_queue_is_recreated_without_a_start_time() {
-    let Some(incident) = Incident::new("workqueue").await else { return };
-    if incident.skips() {
-        let fixes =
-            Vec::from_iter(failures(incident.nats.config()).await.into_iter().flat_map(|found| found.fix));
-        assert_eq!(fixes, ["stop the workers, and recreate the consumer"]);
-        incident.recreate_consumer(json!({})).await;
+async fn declared_consumer_past_the_end_is_recreated_by_one_of_two_replicas() {
+    for retention in ["limits", "workqueue"] {
+        let Some(incident) = Incident::new(retention).await else { return };
+        let _replicas = [(); 2].map(|()| incident.start_with(incident.nats.config().declare()));
+        incident.assert_repaired(110).await;
+        assert_eq!(incident.nats.consumer().await["config"]["max_ack_pending"], 777);
     }
-    let _running = incident.start();
-    incident.assert_repaired().await;
+}
+
+/// Deleting the consumer would delete the messages that it has not read.
+#[tokio::test]
+async fn declared_consumer_with_interest_retention_is_not_recreated() {
+    let Some(incident) = Incident::new("interest").await else { return };
+    if incident.skips() {
+        let error = incident.start_with(incident.nats.config().declare()).end().await.unwrap_err();
+        assert!(format!("{error:#}").contains("producers resend"), "{error:#}");
+    }
+}
+
+#[tokio::test]
+async fn new_consumer_of_other_subjects_is_no_rename() {
+    let Some(nats) = Nats::start("").await else { return };
+    let folder = tempfile::tempdir().unwrap();
+    nats.send_numbered(0..3).await;
+    for (name, filter, is_refused) in
+        [("a", "orders.0", false), ("b", "orders.1", false), ("c", "orders.*", true)]
+    {
+        let store = SledStore::open(SledConfig::new(folder.path()).unwrap()).await.unwrap();
+        let config = NatsConfig::builder(nats.server.address(), "orders", name).declare().filter(filter);
+        let runs = Runs::default();
+        let running = Running::start(builder(config).build(store.clone(), runs.counter()).unwrap());
+        if is_refused {
+            let error = format!("{:#}", running.end().await.unwrap_err());
+            assert!(error.contains(r#""orders.a" and "orders.b""#), "{error}");
+        } else {
+            running.until("the run", || Ok(runs.ids() == 1)).await.unwrap();
+            running.stop().await.unwrap();
+        }
+        store.close().await.unwrap();
+    }
 }
 
 /// Changes to the next descriptions of a stream, and of a consumer.
@@ -157,7 +199,7 @@ async fn scripted(nats: &Nats) -> (NatsConfigBuilder, Arc<Mutex<Script>>) {
 }
 
 fn end(sequence: u64) -> Value {
-    json!({ "state": { "last_seq": sequence, "messages": sequence } })
+    json!({ "state": { "last_seq": sequence, "messages": sequence }, "config": { "num_replicas": 3 } })
 }
 
 fn at(sequence: u64) -> Value {
@@ -165,42 +207,12 @@ fn at(sequence: u64) -> Value {
 }
 
 #[tokio::test]
-async fn only_a_gap_that_lasts_for_two_polls_is_reported() {
-    let Some(nats) = Nats::start("").await else { return };
-    nats.create_consumer(json!({})).await;
-    let (config, script) = scripted(&nats).await;
-    let follower = || json!({ "state": { "last_seq": 5 }, "cluster": { "name": "east", "leader": "" } });
-    let late_start = || json!({ "delivered": { "stream_seq": 9 }, "config": { "opt_start_seq": 10 } });
-    // Each poll has the consumer, the stream as it is read afterwards, and whether the poll reports the consumer.
-    for (case, polls) in [
-        ("a repair", vec![(at(9), end(5), false), (at(9), end(8), true), (at(8), end(8), false)]),
-        ("a busy stream", vec![(at(9), end(9), false), (at(19), end(20), false)]),
-        ("separate gaps", vec![(at(9), end(5), false), (at(9), end(9), false), (at(19), end(9), false)]),
-        ("a lagging replica", vec![(at(9), end(5), false), (at(19), end(15), false)]),
-        ("an election", vec![(at(9), follower(), false), (at(9), follower(), false)]),
-        (
-            "a gap and an election",
-            vec![(at(9), end(5), false), (at(9), end(5), true), (at(9), follower(), true)],
-        ),
-        ("a late start", vec![(late_start(), end(5), false), (late_start(), end(5), false)]),
-    ] {
-        let client = subscribe(config.clone()).await;
-        for (n, (consumer, stream, is_reported)) in polls.into_iter().enumerate() {
-            *script.lock().unwrap() =
-                Script { streams: [end(0), stream].into(), consumers: [consumer].into() };
-            let found = format!("{:?}", client.discards(None).await.unwrap());
-            assert_eq!(found.contains(SKIPS), is_reported, "{case}, poll {n}: {found}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn doctor_confirms_a_gap_with_a_second_poll() {
+async fn doctor_confirms_a_gap_of_a_replicated_stream_with_a_second_poll() {
     let Some(nats) = Nats::start("").await else { return };
     nats.create_consumer(json!({})).await;
     let (config, script) = scripted(&nats).await;
     let mut interest = end(5);
-    interest["config"] = json!({ "retention": "interest" });
+    interest["config"]["retention"] = "interest".into();
     for (last, expected) in [(end(9), 0), (interest, 1)] {
         // The check reads the stream once for its settings, and twice for each poll.
         let streams = [end(5), end(5), end(5), end(5), last].into();

@@ -18,7 +18,7 @@ use super::error::{CallError, Cause};
 use super::pipeline::DurabilityWait;
 use super::settings::{Readable, Settings};
 use super::topology::Topology;
-use super::{Call, Client, access, rollback};
+use super::{Call, Client, access, loss_record, rollback};
 use crate::address::Endpoint;
 use crate::config::Placement;
 use crate::keys::Keys;
@@ -115,6 +115,9 @@ pub(super) async fn server(
             Err(CallError { cause: Cause::Ask(_), .. }) => {}
             found => {
                 if found?.as_ref() != Some(value) {
+                    if !client.config.continue_after_data_loss {
+                        let _ = connection.query::<()>(&loss_record::command(client, marker)).await;
+                    }
                     handle_missing_marker(client, marker, endpoint, topology)?;
                     break;
                 }
@@ -180,6 +183,9 @@ pub(super) async fn verify_markers(
     let Some(marker) = markers.choose(&mut rand::rng()) else { return Ok(()) };
     let value = lock(&client.markers.seen).get(marker).cloned();
     if value.is_some() && value != client.command(marker, cmd("GET").arg(marker)).await? {
+        if !client.config.continue_after_data_loss {
+            let _ = client.command::<()>(marker, &loss_record::command(client, marker)).await;
+        }
         handle_missing_marker(client, marker, endpoint, topology)?;
     }
     markers.retain(|marker| !lock(&client.markers.seen).contains_key(marker));
@@ -257,5 +263,6 @@ pub(super) async fn at_start(client: &Client) -> Result<IsDurable, CallError> {
     lock(&client.markers.seen)
         .extend(present.into_iter().filter_map(|(marker, value)| Some((marker.clone(), value?))));
     try_join_all(missing.into_iter().map(|(marker, _)| create_marker(client, marker))).await?;
+    loss_record::report(client).await?;
     Ok(links.iter().all(|link| link.is_durable))
 }

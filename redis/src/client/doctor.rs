@@ -5,7 +5,7 @@ mod replicas;
 use std::collections::{BTreeMap, BTreeSet};
 
 use einmal::check::{Finding, with_skipped};
-use einmal::worker::HealthCell;
+use einmal::store::LocalState;
 use futures_util::future::join_all;
 use redis::cmd;
 
@@ -66,7 +66,7 @@ fn connection_finding(failure: &CallError) -> Finding {
 
 async fn check_store(config: &RedisConfig, findings: &mut Vec<Finding>) -> Result<(), CallError> {
     let topology = Topology::discover(config, &[]).await?;
-    let client = Client::new(config.clone(), HealthCell::default(), topology);
+    let client = Client::new(config.clone(), LocalState::default(), topology);
     let topology = client.topology().await?;
     let client = &client;
     let topology = &*topology;

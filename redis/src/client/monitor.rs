@@ -1,6 +1,7 @@
 //! The periodic check of every primary, and the health issues that it reports.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use super::error::{CallError, Cause};
 use super::memory::MemoryUse;
 use super::settings::Settings;
 use super::topology::Topology;
-use super::{Client, rollback};
+use super::{Client, loss_record, rollback};
 use crate::address::Endpoint;
 use crate::names;
 
@@ -151,6 +152,11 @@ impl Monitor {
         self.health.issue(IssueKind::RedisStoreGone).fail_readiness(problem);
     }
 
+    /// Reports or clears the loss that an earlier process has found.
+    pub(super) fn set_recorded_loss(&self, reason: Option<String>) {
+        self.health.issue(IssueKind::RedisStoreGone).set_degraded(reason);
+    }
+
     fn count_loss(&self, extent: &'static str, problem: &str) {
         tracing::error!(prefix = &*self.prefix, "{problem}");
         metrics::counter!(names::DATA_LOSSES, "prefix" => Arc::clone(&self.prefix), "extent" => extent)
@@ -219,7 +225,8 @@ pub(crate) async fn check_servers(client: &Client) -> Result<(), CallError> {
     client.monitor.retain(&primaries);
     let results = join_all(primaries.iter().map(|endpoint| check_server(client, endpoint, &topology))).await;
     client.markers.lost.get().cloned().map_or(Ok(()), Err)?;
-    results.into_iter().collect()
+    results.into_iter().collect::<Result<(), _>>()?;
+    if client.has_recorded_loss.load(Ordering::Relaxed) { loss_record::report(client).await } else { Ok(()) }
 }
 
 async fn check_server(client: &Client, endpoint: &Endpoint, topology: &Topology) -> Result<(), CallError> {

@@ -29,6 +29,7 @@ on_redis_and_valkey!(
     failover_is_reported_only_if_it_lost_an_outcome,
     restart_without_loss_reports_nothing,
     flushed_server_is_counted_and_reported,
+    loss_is_reported_after_a_restart_until_it_is_accepted,
     memory_that_will_be_full_within_hours_is_reported_ahead,
 );
 
@@ -190,6 +191,32 @@ async fn failover_is_reported_only_if_it_lost_an_outcome(program: &Path) {
             true => assert_degraded(&check(&store).await, "older data"),
             false => assert_healthy(&check(&store).await),
         }
+    }
+}
+
+async fn loss_is_reported_after_a_restart_until_it_is_accepted(program: &Path) {
+    let mut node = Node::start(program, &[]);
+    for is_reconnecting in [false, true] {
+        let store = node.store().await;
+        node.query::<()>("FLUSHALL").await;
+        if is_reconnecting {
+            node.server.start().unwrap();
+        }
+        let failure = retry_while_unavailable(|| store.purge_expired(1)).await.unwrap_err();
+        assert_eq!(failure.kind(), Poisoned);
+
+        let (restarted, replica) = (node.store().await, node.store().await);
+        claim_and_complete(&restarted, "a").await;
+        let reported = check(&restarted).await;
+        assert_degraded(&reported, "The jobs, accepted webhooks");
+        let reason = reported.reasons.concat();
+        let value = reason.split_once("EINMAL_ACCEPT=").unwrap().1.split_once(',').unwrap().0;
+
+        let confirmations = einmal::__private::Confirmations::parse("EINMAL_ACCEPT", value).unwrap();
+        einmal::__private::confirm(restarted.local_state().unwrap(), confirmations);
+        assert_healthy(&check(&restarted).await);
+        assert_healthy(&check(&replica).await);
+        assert_healthy(&health(&node.store().await));
     }
 }
 

@@ -17,6 +17,7 @@
 )]
 
 pub mod clock;
+pub mod confirmation;
 #[cfg(feature = "database")]
 pub mod database;
 #[cfg(feature = "sled")]

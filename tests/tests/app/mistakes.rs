@@ -2,14 +2,20 @@
 
 mod replica;
 mod site;
+mod stops;
 
 use std::io::Write;
 use std::net::TcpListener;
 use std::process::Stdio;
 
-use self::replica::Choice::{ClassicQueue, IdHeader, OrderAll, OrderByKey, Released, SingleActiveConsumer};
+use self::replica::Choice::{ClassicQueue, OrderAll, OrderByKey, Released, SingleActiveConsumer};
 use self::replica::{Broker, Replica, Store};
 use self::site::Site;
+use self::stops::{
+    adopted_group_and_idle_upgrade, changed_id_rule, first_start_with_three_replicas, lost_position,
+    malformed_confirmation, rebuild_and_a_later_second_consumer, renamed_consumer, replaced_store,
+    second_service_with_another_target_is_refused_until_it_is_confirmed,
+};
 
 macro_rules! table {
     ($($scenario:ident: $($name:ident = $broker:ident + $store:ident),+;)+) => {$(
@@ -27,6 +33,13 @@ table! {
     correct_service_is_silent: kafka_sled = Kafka + Sled, kafka_memory = Kafka + Memory, kafka_postgres = Kafka + Postgres,
         rabbitmq_fjall = RabbitMq + Fjall, rabbitmq_redis = RabbitMq + Redis, nats = Nats + Sled, sqs = Sqs + Sled, mqtt = Mqtt + Sled;
     replaced_store: sled = Kafka + Sled, fjall = Kafka + Fjall, postgres = Kafka + Postgres, redis = Kafka + Redis;
+    renamed_consumer: kafka = Kafka + Sled, nats = Nats + Redis;
+    rebuild_and_a_later_second_consumer: kafka = Kafka + Sled;
+    first_start_with_three_replicas: kafka = Kafka + Redis, nats = Nats + Postgres;
+    adopted_group_and_idle_upgrade: kafka = Kafka + Sled;
+    lost_position: kafka = Kafka + Postgres, nats = Nats + Redis;
+    second_service_with_another_target_is_refused_until_it_is_confirmed: nats = Nats + Redis;
+    malformed_confirmation: nats = Nats + Memory;
     deleted_queue: rabbitmq = RabbitMq + Sled, nats = Nats + Redis;
     restored_database: postgres = RabbitMq + Postgres;
     changed_id_rule: kafka = Kafka + Sled, rabbitmq = RabbitMq + Postgres, nats = Nats + Redis, sqs = Sqs + Fjall,
@@ -66,14 +79,6 @@ async fn correct_service_is_silent(site: &mut Site) {
     new.stop_with(&[]);
 }
 
-async fn replaced_store(site: &mut Site) {
-    site.run(&[]).await.stop_with(&[]);
-    site.replace_store();
-    let mut replica = site.run(&[]).await;
-    replica.until("the store is new");
-    replica.stop_with(&["persistent volume"]);
-}
-
 async fn deleted_queue(site: &mut Site) {
     site.run(&[]).await.stop_with(&[]);
     site.delete_queue().await;
@@ -105,18 +110,6 @@ async fn restored_database(site: &mut Site) {
     standby.start(&[]).and_then(|()| standby.promote()).unwrap();
     site.setup.store.1 = standby.address();
     site.start(&[]).stop_with(&["another timeline than"]);
-}
-
-async fn changed_id_rule(site: &mut Site) {
-    const CHANGE: &str = "from the field `/id`, and now takes them from the header `id`";
-    site.run(&[]).await.stop_with(&[]);
-    let mut replica = site.start(&[IdHeader]);
-    // The other consumers know their source before its first message.
-    if site.setup.broker.0 == Broker::Mqtt {
-        site.send().await;
-    }
-    replica.until(CHANGE);
-    assert_eq!(count(&replica.stop(), CHANGE), 1);
 }
 
 async fn replicas(site: &mut Site) {

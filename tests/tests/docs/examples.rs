@@ -210,7 +210,20 @@ fn guides_show_the_examples() {
     }
 }
 
-/// Services that share a store and a destination's name deliver each other's messages.
+/// A program that finds another program's offsets in its group refuses to start.
+#[test]
+fn programs_that_readers_run_have_their_own_groups() {
+    let pages = ["app/examples/minimal.rs", "docs/tutorial.md"].map(|page| read(&root().join(page)));
+    let mut groups = Vec::new();
+    for text in pages.into_iter().chain(examples().into_iter().map(|example| example.code)) {
+        let group = text.split_once(r#".subscribe("payments", ""#).and_then(|(_, rest)| rest.split_once('"'));
+        groups.extend(group.map(|(group, _)| group.to_owned()));
+    }
+    assert!(groups.len() >= 4, "{groups:?}");
+    assert_eq!(std::collections::BTreeSet::from_iter(&groups).len(), groups.len(), "{groups:?}");
+}
+
+/// A destination's name belongs to the whole store, so a second service can share it only with the same target.
 #[test]
 fn destinations_are_named_after_their_targets() {
     let pages = manual().into_iter().chain([root().join("README.md")]).map(|page| read(&page));

@@ -9,6 +9,7 @@ const OF_PART: [(&str, Parse); 4] = [
     ("RATELIMIT", values::rate_limit),
     ("RETENTION", values::retention),
 ];
+pub(super) const ACCEPT: &str = "ACCEPT";
 const LOG_FORMAT: [&str; 3] = ["LOG_FORMAT", "LOG_JSON", "JSON_LOGS"];
 
 /// The variables of the brokers' `from_env` and of the `einmal` command. Each may also end with `_FILE`.
@@ -56,10 +57,15 @@ pub(super) fn warning(variable: &str, name: &str) -> Option<String> {
     if is_known {
         return None;
     }
-    let known = OF_PART.iter().map(|(known, _)| *known).chain(LOG_FORMAT).chain(READ_ELSEWHERE.split(' '));
+    let known = OF_PART
+        .iter()
+        .map(|(known, _)| *known)
+        .chain([ACCEPT])
+        .chain(LOG_FORMAT)
+        .chain(READ_ELSEWHERE.split(' '));
     let advice = match known.map(|known| (strsim::osa_distance(name, known), known)).min() {
         Some((..=2, known)) => format!("did you mean EINMAL_{known}?"),
-        _ => "a service reads EINMAL_CONCURRENCY, EINMAL_RATE_LIMIT, EINMAL_RETENTION and EINMAL_LOG_FORMAT"
+        _ => "a service reads EINMAL_CONCURRENCY, EINMAL_RATE_LIMIT, EINMAL_RETENTION, EINMAL_ACCEPT and EINMAL_LOG_FORMAT"
             .to_owned(),
     };
     Some(format!("Einmal does not read {variable}: {advice}"))

@@ -64,6 +64,9 @@ async fn projection_of_a_transactional_step_is_rebuilt_as_the_error_and_the_guid
             topic.broker().subscribe(&topic.name, &topic.group(table)).id_at("/id").order_by_key();
         if let Some(previous) = previous {
             consumer = consumer.rebuilds(topic.group(previous));
+        } else if table == "ledger_3" {
+            let value = einmal_test_support::confirmation::confirmation("new-scope", &topic.group(table));
+            consumer = consumer.configure(|builder| builder.accept(value));
         }
         let store = store::sled(&address).await.unwrap();
         let handler = handler(record).with_state((pool.clone(), table, version));

@@ -6,7 +6,7 @@ use tracing::Instrument;
 
 use super::batch::BatchRole;
 use super::start::StartGate;
-use super::{expiry, late_messages, recover};
+use super::{expiry, late_messages, recover, replay};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
@@ -112,9 +112,13 @@ pub(in crate::flow) async fn attempt(
         lease.permit = None;
         return Err(expiry::failure());
     }
-    if late_messages::check_before_run(flow, lease, delivery) == Some(OnLate::DeadLetter) {
-        lease.permit = None;
-        return Err(recover::permanent_failure(FailReason::late()));
+    match late_messages::check_before_run(flow, lease, delivery) {
+        Some(OnLate::DeadLetter) => {
+            lease.permit = None;
+            return Err(recover::permanent_failure(FailReason::late()));
+        }
+        Some(OnLate::Run) => Box::pin(replay::check(flow, lease, delivery, starter)).await?,
+        _ => {}
     }
     if lease.permit.is_none() {
         lease.permit = Some(tokio::select! {

@@ -8,7 +8,7 @@
 //! processes through a system table in the store. No message waits for that exchange.
 
 mod feed;
-mod id_rules;
+pub(crate) mod id_rules;
 mod registry;
 mod renames;
 mod table;
@@ -23,7 +23,6 @@ use self::feed::Feed;
 use self::id_rules::UsedRule;
 pub(crate) use self::registry::Registry;
 pub(crate) use self::renames::{Sources, StoredFeeds};
-pub(crate) use self::table::oldest_feed;
 use crate::clock::Clock;
 use crate::dead_letter::DeadLetter;
 use crate::health::{HealthCell, IssueKind};
@@ -53,6 +52,7 @@ pub(crate) struct Tracker {
     sources: Option<Sources>,
     /// Empty for a job queue whose producers choose the IDs.
     pub(crate) id_rule: OnceLock<IdRule>,
+    registration: OnceLock<Arc<str>>,
     state: RwLock<TrackerState>,
 }
 
@@ -99,13 +99,24 @@ impl Tracker {
             is_shared,
             sources: None,
             id_rule: OnceLock::new(),
+            registration: OnceLock::new(),
             state: RwLock::default(),
         }
+    }
+
+    /// Records that this process runs `scope`, for as long as the tracker lives.
+    pub(crate) fn register(&self, scope: &Scope) {
+        self.registration.get_or_init(|| self.store.local().register_scope(scope.as_str()));
     }
 
     /// Returns `false` only if the worker is known not to read the topic or queue of `position`.
     pub(crate) fn may_read(&self, position: &Position) -> bool {
         self.may_read_source(position.source())
+    }
+
+    /// Returns `false` if other consumers are declared to share the scope, and their sources can't be told from this one's.
+    pub(crate) const fn knows_own_feeds(&self) -> bool {
+        self.sources.is_some() || !self.is_shared
     }
 
     pub(crate) fn may_read_source(&self, name: &str) -> bool {

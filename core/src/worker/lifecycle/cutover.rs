@@ -100,13 +100,13 @@ fn latest_successor<'a>(
     latest.filter(|row| row.scope != *scope)
 }
 
-async fn read_cutovers(store: &TimedStore) -> Result<Vec<Cutover>, StoreError> {
+pub(in crate::worker) async fn read_cutovers(store: &TimedStore) -> Result<Vec<Cutover>, StoreError> {
     Ok(CUTOVERS.read(store).await?.into_iter().filter_map(|row| row.value).collect())
 }
 
 async fn take_over(Shared { flow, health, .. }: &Shared) {
     let Some(rebuilding) = &flow.rebuilding else { return };
-    flow.client.store.local().origins().add_rebuilding(flow.identifier.scope.as_str());
+    flow.client.store.local().origins().add_intended(flow.identifier.scope.as_str());
     let store =
         TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), flow.client.call_timeout());
     let issue = health.issue(IssueKind::Rebuild);

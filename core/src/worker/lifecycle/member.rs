@@ -95,7 +95,9 @@ impl Worker {
             }
         };
         let worker_result = worker_result.unwrap_or_else(|error| Err(WorkerError::Panicked(error)));
-        match (worker_result, member.close().await) {
+        let closed = member.close().await;
+        Box::pin(self.flow().replay.save_at_shutdown(self.flow())).await;
+        match (worker_result, closed) {
             (Ok(summary), Ok(())) => Ok(summary),
             (Ok(_), Err(close_error)) => Err(close_error.into()),
             (Err(worker), Ok(())) => Err(worker.into()),

@@ -38,13 +38,6 @@ pub struct Discards {
     pub suspected: u64,
     /// The state from which a later worker continues to count. `None` keeps the previous one, and saves a write.
     pub checkpoint: Option<String>,
-    ongoing_loss: Option<String>,
-}
-
-/// Adds the reason why the broker keeps skipping messages. It is a health issue until a result no longer has one.
-#[must_use]
-pub fn with_ongoing_loss(discards: Discards, reason: Option<String>) -> Discards {
-    Discards { ongoing_loss: reason, ..discards }
 }
 
 #[derive(Deserialize, Serialize)]
@@ -61,10 +54,7 @@ pub(super) struct Reporter<'a> {
     unsaved: Option<String>,
     /// The messages that were discarded since the health issue appeared.
     total: u64,
-    /// The reason that describes those messages, until `clears_at`.
-    past_loss: Option<String>,
     clears_at: Duration,
-    ongoing_loss: Option<String>,
 }
 
 impl<'a> Reporter<'a> {
@@ -72,17 +62,7 @@ impl<'a> Reporter<'a> {
         let flow = &consumer.shared.flow;
         let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
         let owner = format!("{} {}", flow.queue.as_str(), consumer.queue);
-        Self {
-            consumer,
-            store,
-            owner,
-            has_polled: false,
-            unsaved: None,
-            total: 0,
-            past_loss: None,
-            clears_at: Duration::ZERO,
-            ongoing_loss: None,
-        }
+        Self { consumer, store, owner, has_polled: false, unsaved: None, total: 0, clears_at: Duration::ZERO }
     }
 
     /// Runs while the worker is subscribed, even if it is paused.
@@ -98,10 +78,8 @@ impl<'a> Reporter<'a> {
         let consumer = self.consumer;
         if consumer.now() >= self.clears_at {
             self.total = 0;
-            self.past_loss = None;
+            consumer.shared.health.issue(IssueKind::Discarded).clear();
         }
-        self.ongoing_loss.take_if(|_| !subscription.reports_discards);
-        self.update_health();
         if !subscription.reports_discards {
             return;
         }
@@ -111,9 +89,7 @@ impl<'a> Reporter<'a> {
         consumer.count_call("discards", result.as_ref().err());
         let Ok(discards) = result else { return };
         self.has_polled = true;
-        self.record_past_loss(&discards);
-        self.record_ongoing_loss(discards.ongoing_loss);
-        self.update_health();
+        self.report(&discards);
         self.unsaved = discards.checkpoint.or(self.unsaved.take());
         // After a failure, the next poll tries again. The worker reports a failing store itself.
         if let Some(state) = self.unsaved.clone()
@@ -124,7 +100,7 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    fn record_past_loss(&mut self, &Discards { count, suspected, .. }: &Discards) {
+    fn report(&mut self, &Discards { count, suspected, .. }: &Discards) {
         let consumer = self.consumer;
         let queue = &self.consumer.queue;
         metrics::counter!(names::PULL_DISCARDED, "broker" => consumer.client.broker(), "queue" => queue.clone()).increment(count);
@@ -140,24 +116,7 @@ impl<'a> Reporter<'a> {
             "the broker has {extent} unread messages of {queue:?}: publish them again, and raise the limits"
         );
         tracing::error!(issue = IssueKind::Discarded.name(), %queue, count, "{reason}");
-        self.past_loss = Some(reason);
-    }
-
-    fn record_ongoing_loss(&mut self, reason: Option<String>) {
-        if let (None, Some(reason)) = (&self.ongoing_loss, &reason) {
-            tracing::error!(issue = IssueKind::Discarded.name(), queue = %self.consumer.queue, "{reason}");
-        }
-        self.ongoing_loss = reason;
-    }
-
-    fn update_health(&self) {
-        let issue = self.consumer.shared.health.issue(IssueKind::Discarded);
-        let reasons: Vec<_> = self.ongoing_loss.iter().chain(&self.past_loss).map(String::as_str).collect();
-        if reasons.is_empty() {
-            issue.clear();
-        } else {
-            issue.degrade_quietly(reasons.join("; "));
-        }
+        consumer.shared.health.issue(IssueKind::Discarded).degrade_quietly(reason);
     }
 
     fn can_use_store(&self) -> bool {

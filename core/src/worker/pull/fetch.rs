@@ -105,6 +105,8 @@ impl Fetcher<'_> {
                 Err(error) => Err(error),
             };
             let error = match result {
+                // The adapter has stopped the worker, which reports the reason.
+                Err(_) if consumer.shared.hazard.get().is_some() => break,
                 Err(error) if error.kind() != PullErrorKind::Fatal => error,
                 result => return result,
             };

@@ -1,18 +1,19 @@
-//! Compares what an adapter sees at its broker with the worker's store, to detect a replaced store, a deleted queue,
-//! lost offsets, and replicas that don't share their store.
+//! Compares what an adapter sees at its broker with the worker's store, to detect a deleted queue, lost offsets, and
+//! replicas that don't share their store. It also connects the adapter to the checks that can stop the worker.
 
-use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
-use crate::operator::history::oldest_history;
-use crate::store::local::origins::oldest_feed;
+use crate::health::IssueKind;
+use crate::store::local::origins::StoredFeeds;
+use crate::store::positions::LogPosition;
 use crate::store::system_tables::Table;
 use crate::store::timed::TimedStore;
-use crate::task;
+use crate::worker::start_check::{LogSource, Stage, keeps_records};
 use crate::worker::{Shared, Worker};
 
 /// How long an old and a new replica can both count as consumers, including the session timeout of a killed replica.
@@ -20,17 +21,17 @@ const ROLLOUT: Duration = Duration::from_secs(120);
 /// How long a check may delay a consumer's start.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-const OFFSETS: Table<TopicWithOffsets> = Table::new("offsets");
+pub(in crate::worker) const OFFSETS: Table<TopicWithOffsets> = Table::new("offsets");
 /// Beyond this many rows, the oldest are removed, and a loss of their offsets is not reported.
 const MAX_OFFSET_ROWS: u64 = 4096;
 
 /// A topic for which a group has had a committed offset. It is stored as JSON, so its field names must not change.
 #[derive(Serialize, Deserialize)]
-struct TopicWithOffsets {
-    scope: String,
+pub(in crate::worker) struct TopicWithOffsets {
+    pub(in crate::worker) scope: String,
     group: String,
-    cluster: Option<String>,
-    topic: String,
+    pub(in crate::worker) cluster: Option<String>,
+    pub(in crate::worker) topic: String,
 }
 
 /// The rows of [`OFFSETS`] that belong to one consumer group.
@@ -77,30 +78,14 @@ impl GroupOffsets<'_> {
 #[derive(Debug, Default)]
 pub struct Deployment {
     worker: Weak<Shared>,
-    /// An adapter's own threads have no runtime.
-    runtime: Option<tokio::runtime::Handle>,
     has_others_since: Mutex<Option<Duration>>,
-}
-
-/// The state of the checks that a worker makes only once, although its adapter may start several consumers.
-pub(in crate::worker) struct OneTimeChecks {
-    built_at: Duration,
-    new_store: Once,
-    unshared_store: Once,
-}
-
-impl OneTimeChecks {
-    pub(in crate::worker) const fn new(built_at: Duration) -> Self {
-        Self { built_at, new_store: Once::new(), unshared_store: Once::new() }
-    }
 }
 
 impl Deployment {
     /// Creates the handle of `worker`. The default handle has no worker, and reports nothing.
     #[must_use]
     pub fn new(worker: &Worker) -> Self {
-        let runtime = tokio::runtime::Handle::try_current().ok();
-        Self { worker: Arc::downgrade(&worker.shared), runtime, has_others_since: Mutex::default() }
+        Self { worker: Arc::downgrade(&worker.shared), has_others_since: Mutex::default() }
     }
 
     fn worker(&self) -> Option<Arc<Shared>> {
@@ -110,8 +95,8 @@ impl Deployment {
     /// Returns whether the store shows that the worker's scope has received messages from `source`.
     pub async fn has_consumed(&self, source: &str) -> bool {
         let Some(shared) = self.worker() else { return false };
-        let own = (shared.flow.identifier.scope.as_str(), source);
-        matches!(oldest_feed(&store_of(&shared), |scope, source| (scope, source) == own).await, Ok(Some(_)))
+        let feeds = StoredFeeds::read_with_expired(&store_of(&shared)).await;
+        feeds.is_ok_and(|feeds| feeds.has_feed(shared.flow.identifier.scope.as_str(), source))
     }
 
     /// Returns `None` if no later run could read the rows.
@@ -119,8 +104,7 @@ impl Deployment {
         let shared = self.worker()?;
         let store = store_of(&shared);
         let scope = shared.flow.identifier.scope.as_str().to_owned();
-        let is_lasting = store.capabilities().durable || store.capabilities().shared;
-        (is_lasting && store.queue().is_some()).then_some(GroupOffsets { store, scope, group, cluster })
+        keeps_records(&*store).then_some(GroupOffsets { store, scope, group, cluster })
     }
 
     /// Returns the topics for which the store shows that `group` has had a committed offset in `cluster`. Unlike
@@ -153,34 +137,77 @@ impl Deployment {
         }
     }
 
-    /// Reports that the consumer resumes at a position that Einmal has committed. Call it before the messages from
-    /// that position are delivered.
-    pub fn observe_own_position(&self, consumer: &str) {
-        let Some((shared, runtime)) = self.worker().zip(self.runtime.as_ref()) else { return };
-        let store = store_of(&shared);
-        let has_received = shared.counters.summary(shared.flow.reports.observer.observed()).received > 0;
-        if has_received
-            || !shared.flow.mode.get().is_enforced()
-            || !store.capabilities().durable
-            || store.queue().is_none()
-        {
-            return;
+    /// Returns whether the worker waits for [`submit_survey`](Self::submit_survey).
+    #[must_use]
+    pub fn needs_survey(&self) -> bool {
+        self.worker
+            .upgrade()
+            .is_some_and(|shared| matches!(*shared.start_check.borrow(), Stage::AwaitsSurvey))
+    }
+
+    /// Reports where the consumer would start in each source that exists, and that it may inspect.
+    pub fn submit_survey(&self, sources: Vec<LogSource>) {
+        if let Some(shared) = self.worker.upgrade().filter(|_| self.needs_survey()) {
+            shared.start_check.send_replace(Stage::Surveyed(sources.into()));
         }
-        let found = format!(
-            "the store is new, but {consumer} has run on Einmal before. If its previous store was lost, so are the \
-             messages that waited there for a retry or in the outbox, and resent messages run again"
-        );
-        let fix = "if this consumer had a durable store before, point it at that store, and keep an embedded store \
-            on a persistent volume";
-        let built_at = shared.one_time_checks.built_at;
-        let observed_at = store.clock.monotonic();
-        let scope = shared.flow.identifier.scope.clone();
-        let check = async move {
-            if let Ok(false) = was_used(&store, scope.as_str(), built_at, observed_at).await {
-                log_finding!(Finding::warning("new store", found, fix));
-            }
-        };
-        shared.one_time_checks.new_store.call_once(|| task::spawn_on(runtime, check));
+    }
+
+    /// Returns whether the consumer may join its group, or create itself.
+    #[must_use]
+    pub fn may_read(&self) -> bool {
+        self.worker.upgrade().is_none_or(|shared| matches!(*shared.start_check.borrow(), Stage::Passed))
+    }
+
+    /// Waits until the consumer [may read](Self::may_read).
+    pub async fn admitted(&self) {
+        if let Some(mut stages) = self.worker.upgrade().map(|shared| shared.start_check.subscribe()) {
+            let _ = stages.wait_for(|stage| matches!(stage, Stage::Passed)).await;
+        }
+    }
+
+    /// Stops the worker before it loses messages. If it `has_started`, the other parts of its service continue.
+    pub fn stop(&self, reason: String, has_started: bool) {
+        let kind = if has_started { IssueKind::Stopped } else { IssueKind::StartCheck };
+        self.worker.upgrade().inspect(|shared| shared.stop_before_harm(kind, reason));
+    }
+
+    fn recording_worker(&self) -> Option<Arc<Shared>> {
+        self.worker.upgrade().filter(|shared| keeps_records(&*shared.flow.client.store.inner()))
+    }
+
+    /// Returns the store, if it outlasts this process and recognizes duplicates.
+    pub(in crate::worker) fn enforced_records(&self) -> Option<TimedStore> {
+        self.recording_worker()
+            .filter(|shared| shared.flow.mode.get().is_enforced())
+            .map(|shared| store_of(&shared))
+    }
+
+    /// Reports the ID of the log that the topic or stream `source` has now. Call it before any of its messages runs.
+    pub fn observe_log(&self, source: &str, log: &str) {
+        self.recording_worker().inspect(|shared| shared.flow.replay.observe_log(source, log));
+    }
+
+    /// Reports that the broker has confirmed `next` as the first unsettled offset of a partition of `log`. `subjects` are
+    /// the consumer's filters.
+    pub fn observe_commit(&self, source: &str, log: &str, subjects: &[&str], partition: i32, next: i64) {
+        let Some(shared) = self.recording_worker() else { return };
+        shared.flow.replay.observe_commit(LogPosition {
+            scope: shared.flow.identifier.scope.to_string(),
+            source: source.to_owned(),
+            log: log.to_owned(),
+            subjects: subjects.iter().map(|subject| (*subject).to_owned()).collect(),
+            generation: 0,
+            offsets: [(partition, next)].into(),
+        });
+    }
+
+    /// Forgets the stored position in `log`, whose offsets now belong to other messages.
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub async fn reset_position(&self, log: &str) -> Result<(), StoreError> {
+        let Some(shared) = self.recording_worker() else { return Ok(()) };
+        shared.flow.replay.reset(&shared.flow, log).await
     }
 
     /// Reports whether other consumers receive some of the messages of `source`. Returns whether that has lasted for
@@ -193,7 +220,7 @@ impl Deployment {
         *since = has_others.then(|| since.unwrap_or(now));
         let is_lasting = since.is_some_and(|since| now.saturating_sub(since) >= ROLLOUT);
         if is_lasting && flow.mode.get().is_enforced() && !flow.client.store.capabilities().shared {
-            shared.one_time_checks.unshared_store.call_once(|| {
+            shared.unshared_store_warning.call_once(|| {
                 let found = format!(
                     "{source:?} has other consumers, but this store is local to one process, so a duplicate that \
                      reaches another process runs again"
@@ -209,20 +236,6 @@ impl Deployment {
 
 fn store_of(shared: &Shared) -> TimedStore {
     TimedStore::new(shared.flow.client.store.inner(), Arc::clone(&shared.flow.clock), TIMEOUT)
-}
-
-/// Returns whether anybody used the store before this worker was built, or another replica of `scope` has used it since.
-/// Other rows can come from this process.
-async fn was_used(
-    store: &TimedStore,
-    scope: &str,
-    built_at: Duration,
-    observed_at: Duration,
-) -> Result<bool, StoreError> {
-    let precedes = |age: Option<Duration>, time| age >= Some(store.clock.monotonic().saturating_sub(time));
-    Ok(precedes(oldest_feed(store, |other, _| other == scope).await?, observed_at)
-        || precedes(oldest_feed(store, |_, _| true).await?, built_at)
-        || precedes(oldest_history(store).await?, built_at))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Books each payment once and sends its receipt. Set `DATABASE_URL` and `KAFKA_BROKERS`.
+//! Books each payment in the topic `sales` once and sends its receipt. Set `DATABASE_URL` and `KAFKA_BROKERS`.
 
 use einmal_app::{Json, Kafka, Message, Sender, Service, State, handler, store};
 use sqlx::{PgPool, PgTransaction};
@@ -27,7 +27,7 @@ async fn record(
 async fn main() -> anyhow::Result<()> {
     let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
     let kafka = Kafka::from_env()?;
-    let payments = kafka.topic("payments").group("ledger").id_at("/id").order_by_key();
+    let payments = kafka.topic("sales").group("sales-ledger").id_at("/id").order_by_key();
     Service::builder(store::inbox(pool).await?)
         .consume(payments, handler(record).with_state(25_i64))
         .destination("receipts", kafka.destination("receipts")?)

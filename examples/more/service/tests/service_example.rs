@@ -18,6 +18,7 @@ use einmal_app::kafka::rdkafka::consumer::{BaseConsumer, Consumer};
 use einmal_app::kafka::rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use einmal_app::kafka::rdkafka::{ClientConfig, Message, Offset, TopicPartitionList};
 use einmal_services::{Service, address_or_skip};
+use einmal_test_support::confirmation::confirmation;
 use einmal_test_support::example as worker;
 use rustix::process::Signal;
 use sqlx::PgPool;
@@ -32,12 +33,18 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends every payment of a new account twice, kills the service repeatedly while it books them, and then shuts it
 /// down. Returns the account, once all of its receipts have arrived.
-fn book_with_kills(runtime: &Runtime, brokers: &str, service: &mut Command, after_kill: impl Fn()) -> i64 {
+fn book_with_kills(
+    runtime: &Runtime,
+    brokers: &str,
+    (topic, group): (&str, &str),
+    service: &mut Command,
+    after_kill: impl Fn(),
+) -> i64 {
     // The programs have a fixed port, group and topics, so only one may run at a time.
     let lock = File::create(std::env::temp_dir().join("einmal-service-example.lock")).unwrap();
     lock.lock().unwrap();
     let client = ClientConfig::new().set("bootstrap.servers", brokers).clone();
-    let topics = ["payments", "receipts"].map(|name| NewTopic::new(name, 3, TopicReplication::Fixed(1)));
+    let topics = [topic, "receipts"].map(|name| NewTopic::new(name, 3, TopicReplication::Fixed(1)));
     let admin: AdminClient<_> = client.create().unwrap();
     // A topic may exist from an earlier run.
     runtime.block_on(admin.create_topics(&topics, &AdminOptions::new())).unwrap();
@@ -45,13 +52,15 @@ fn book_with_kills(runtime: &Runtime, brokers: &str, service: &mut Command, afte
     let properties = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&properties, "group.instance.id=test\nsession.timeout.ms=12000").unwrap();
     service.env("KAFKA_BROKERS", brokers).env("KAFKA_PROPERTIES_FILE", properties.path());
+    // An earlier run of the test may have used the group, with another store.
+    service.env("EINMAL_ACCEPT", confirmation("new-store", group));
 
     let (account, producer) = (i64::from(rand::random::<u32>()), client.create::<BaseProducer>().unwrap());
     for round in 0..KILLS {
         for number in (0..2 * PAYMENTS_PER_KILL).map(|n| round * PAYMENTS_PER_KILL + n % PAYMENTS_PER_KILL) {
             let id = format!("{account}-{number}");
             let payment = serde_json::json!({ "id": id, "account": account, "cents": CENTS }).to_string();
-            producer.send(BaseRecord::to("payments").key(&id).payload(&payment)).unwrap();
+            producer.send(BaseRecord::to(topic).key(&id).payload(&payment)).unwrap();
         }
         producer.flush(TIMEOUT).unwrap();
         let mut running = Worker::spawn(service);
@@ -112,7 +121,13 @@ fn postgres_service_books_each_payment_once_across_kills() {
         query(&database, "UPDATE einmal.queue_shards SET until = 0");
         query(&database, "UPDATE einmal.queue_holders SET until = 0");
     };
-    let account = book_with_kills(&runtime, &brokers, service.env("DATABASE_URL", &database), expire_leases);
+    let account = book_with_kills(
+        &runtime,
+        &brokers,
+        ("sales", "sales-ledger"),
+        service.env("DATABASE_URL", &database),
+        expire_leases,
+    );
     let total = query(&database, &format!("SELECT sum(cents)::int8 FROM ledger WHERE account = {account}"));
     assert_eq!(total, Some(PAYMENTS * (CENTS - 25)));
     query(&server, &format!("DROP DATABASE {name} WITH (FORCE)"));
@@ -126,7 +141,8 @@ fn sled_service_books_each_payment_once_across_kills() {
     };
     let (runtime, folder) = (Runtime::new().unwrap(), tempfile::tempdir().unwrap());
     let mut service = program(env!("CARGO_BIN_EXE_einmal-minimal-example"));
-    let account = book_with_kills(&runtime, &brokers, service.current_dir(&folder), || {});
+    let account =
+        book_with_kills(&runtime, &brokers, ("payments", "ledger"), service.current_dir(&folder), || {});
     let store = runtime.block_on(einmal_app::store::sled(folder.path().join("ledger-store"))).unwrap();
     let (ledger, booking) = (store.view("ledger").unwrap(), format!("{account} {CENTS}"));
     let (mut bookings, mut after) = (0, None::<Vec<u8>>);

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! eval "$(cargo xtask services up --only kafka,postgres)"
-//! cargo run -p einmal-examples --bin kafka_worker -- produce --create --count 10000 --repeats 30
-//! cargo run -p einmal-sqlx-example    # an argument replaces the topic `payments`; Ctrl-C stops it
+//! cargo run -p einmal-examples --bin kafka_worker -- produce --topic deposits --create --count 10000 --repeats 30
+//! cargo run -p einmal-sqlx-example    # an argument replaces the topic `deposits`; Ctrl-C stops it
 //! ```
 
 use anyhow::{Context as _, Result};
@@ -30,7 +30,7 @@ async fn add(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -> R
 #[tokio::main]
 async fn main() -> Result<()> {
     let database = std::env::var("EINMAL_POSTGRES_URL").context("EINMAL_POSTGRES_URL is not set")?;
-    let topic = std::env::args().nth(1).unwrap_or_else(|| "payments".to_owned());
+    let topic = std::env::args().nth(1).unwrap_or_else(|| "deposits".to_owned());
     let pool = PgPool::connect(&database).await?;
     sqlx::query(CREATE_TABLE).execute(&pool).await?;
 

@@ -520,6 +520,14 @@ impl WebhookReceiverBuilder {
             .map_err(|problem| InvalidSetting::new("endpoint", format!("is invalid: {problem}")))
     }
 
+    /// For `einmal-app`: returns the scope and the ID rule, if they are valid and enforced.
+    #[doc(hidden)]
+    #[must_use = "this only reads the settings"]
+    pub fn __private_id_settings(&self) -> Option<(Scope, Identify)> {
+        let is_enforced = self.mode.as_ref().is_none_or(|mode| mode.get() == einmal::Mode::Enforce);
+        Some((self.scope().ok().filter(|_| is_enforced)?, self.identify()))
+    }
+
     fn identify(&self) -> Identify {
         let identify = id_sources(&self.provider);
         if self.is_shared_across_origins { identify.shared_across_origins() } else { identify }

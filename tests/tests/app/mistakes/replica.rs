@@ -7,8 +7,8 @@ use std::time::Duration;
 use einmal::store::queue::{ListKind, QueueName};
 use einmal_amqp::Queues;
 use einmal_app::{
-    Consumer, DedupStore, Kafka, MemoryStore, MessageId, Mqtt, Nats, RabbitMq, Service, Source, Sqs, handler,
-    store,
+    Consumer, DedupStore, Kafka, MemoryStore, MessageId, Mqtt, Nats, Policy, RabbitMq, Service, Source, Sqs,
+    handler, store,
 };
 use einmal_test_support::clock::SkippingClock;
 use einmal_test_support::example::Worker;
@@ -48,6 +48,10 @@ pub(super) enum Choice {
     SingleActiveConsumer,
     /// Leaves the store without the tables that are newer than 0.1.5.
     Released,
+    /// Leaves the store as 0.1.10 does when no message has arrived during the retention.
+    ReleasedAndIdle,
+    Rebuilds,
+    ShortRetention,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -57,6 +61,13 @@ pub(super) struct Setup {
     /// The name of the topic or queue, and of the scope.
     pub(super) name: String,
     pub(super) choices: Vec<Choice>,
+    /// The names of the groups or consumers.
+    pub(super) consumers: Vec<String>,
+    pub(super) scope: Option<String>,
+    /// The NATS subject of a destination.
+    pub(super) target: Option<String>,
+    /// The value of `EINMAL_ACCEPT`.
+    pub(super) accept: String,
 }
 
 type AnyStore = Arc<dyn DedupStore>;
@@ -66,7 +77,7 @@ impl Setup {
         self.choices.contains(&choice)
     }
 
-    async fn open_store(&self) -> anyhow::Result<AnyStore> {
+    pub(super) async fn open_store(&self) -> anyhow::Result<AnyStore> {
         Ok(match &self.store {
             (Store::Memory, _) => Arc::new(MemoryStore::default()),
             (Store::Sled, path) => Arc::new(store::sled(path).await?),
@@ -77,29 +88,36 @@ impl Setup {
     }
 
     fn service(&self, store: AnyStore) -> Service<AnyStore> {
+        let destination = |subject| Nats::new(&*self.broker.1).destination(subject).unwrap();
+        let service = self.target.iter().fold(Service::builder(store), |service, subject| {
+            service.destination("events", destination(subject))
+        });
+        self.consumers.iter().fold(service, |service, consumer| self.add_consumer(service, consumer))
+    }
+
+    fn add_consumer(&self, service: Service<AnyStore>, consumer: &str) -> Service<AnyStore> {
         let (name, (broker, address)) = (self.name.as_str(), &self.broker);
         let queues = if self.has(Choice::ClassicQueue) { Queues::classic() } else { Queues::quorum() };
         let queues =
             if self.has(Choice::SingleActiveConsumer) { queues.single_active_consumer() } else { queues };
         match broker {
             Broker::Kafka => self.consume(
-                store,
-                Kafka::new(address).set("heartbeat.interval.ms", "500").subscribe(name, name),
+                service,
+                Kafka::new(address).set("heartbeat.interval.ms", "500").subscribe(name, consumer),
             ),
             Broker::RabbitMq => {
-                self.consume(store, RabbitMq::new(address).subscribe(name, name).declare_as(queues))
+                self.consume(service, RabbitMq::new(address).subscribe(name, consumer).declare_as(queues))
             }
             Broker::Nats => {
-                self.consume(store, Nats::new(&**address).subscribe(name, name).declare_stream([name]))
+                self.consume(service, Nats::new(&**address).subscribe(name, consumer).declare_stream([name]))
             }
-            Broker::Sqs => {
-                self.consume(store, Sqs::new(einmal_services::sqs::client(address)).subscribe(name, name))
-            }
-            Broker::Mqtt => self.consume(store, Mqtt::new(&**address).subscribe(name, name)),
+            Broker::Sqs => self
+                .consume(service, Sqs::new(einmal_services::sqs::client(address)).subscribe(name, consumer)),
+            Broker::Mqtt => self.consume(service, Mqtt::new(&**address).subscribe(name, consumer)),
         }
     }
 
-    fn consume(&self, store: AnyStore, consumer: Consumer<impl Source>) -> Service<AnyStore> {
+    fn consume(&self, service: Service<AnyStore>, consumer: Consumer<impl Source>) -> Service<AnyStore> {
         async fn print(id: MessageId) {
             eprintln!("handled {id}.");
         }
@@ -107,8 +125,17 @@ impl Setup {
             if self.has(Choice::IdHeader) { consumer.id_header("id") } else { consumer.id_at("/id") };
         let consumer = if self.has(Choice::OrderByKey) { consumer.order_by_key() } else { consumer };
         let consumer = if self.has(Choice::OrderAll) { consumer.strict_partition_order() } else { consumer };
-        Service::builder(store).consume(consumer, handler(print))
+        let consumer = self.scope.iter().fold(consumer, Consumer::scope);
+        let consumer = if self.has(Choice::Rebuilds) { consumer.rebuilds(&*self.name) } else { consumer };
+        let short = Policy::builder().lease(Duration::from_secs(3)).retention(Duration::from_secs(3));
+        let consumer =
+            if self.has(Choice::ShortRetention) { consumer.policy(short.build().unwrap()) } else { consumer };
+        service.consume(consumer, handler(print))
     }
+}
+
+fn fail(error: &anyhow::Error) -> ! {
+    panic!("the service failed: {error:#}")
 }
 
 #[tokio::test]
@@ -120,7 +147,8 @@ async fn child() {
         [SignalKind::terminate(), SignalKind::user_defined1()].map(|kind| signal(kind).unwrap());
     let store = setup.open_store().await.unwrap();
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_env_filter(FILTER).init();
-    let (service, running) = setup.service(store.clone()).clock(clock.shared()).start().await.unwrap();
+    let started = setup.service(store.clone()).clock(clock.shared()).start().await;
+    let (service, running) = started.unwrap_or_else(|error| fail(&error));
     let report_health = async {
         let mut last = None;
         loop {
@@ -135,8 +163,15 @@ async fn child() {
             }
         }
     };
-    running.run_until(report_health).await.unwrap();
-    for table in ["einmal:id-rules", "einmal:database"].into_iter().filter(|_| setup.has(Choice::Released)) {
+    running.run_until(report_health).await.unwrap_or_else(|error| fail(&error));
+    let mut tables = Vec::new();
+    if setup.has(Choice::Released) {
+        tables.extend(["einmal:id-rules", "einmal:database", "einmal:consumers", "einmal:positions"]);
+    }
+    if setup.has(Choice::ReleasedAndIdle) {
+        tables.extend(["einmal:id-rules", "einmal:origins", "einmal:consumers", "einmal:positions"]);
+    }
+    for table in tables {
         let (queues, table) = (store.queue().unwrap(), QueueName::new(table).unwrap());
         let rows = queues.list(&table, ListKind::Dead, None, 100).await.unwrap().entries;
         queues.discard(&table, rows.iter().map(|row| row.number).collect()).await.unwrap();
@@ -150,7 +185,28 @@ impl Replica {
     pub(super) fn spawn(setup: &Setup) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "mistakes::replica::child", "--ignored", "--nocapture"]);
-        Self(Worker::spawn(command.env_clear().env(VARIABLE, serde_json::to_string(setup).unwrap())))
+        command.env_clear().env(VARIABLE, serde_json::to_string(setup).unwrap());
+        Self(Worker::spawn(command.env("EINMAL_ACCEPT", &setup.accept)))
+    }
+
+    /// Spawns a replica, and waits until it is ready.
+    pub(super) fn start(setup: &Setup) -> Self {
+        let mut replica = Self::spawn(setup);
+        replica.until("health: ready=true");
+        replica
+    }
+
+    pub(super) fn terminate(&self) {
+        self.0.signal(Signal::TERM);
+    }
+
+    /// Waits until the service has returned an error, and returns the log.
+    pub(super) fn until_failed(self) -> String {
+        let log = Arc::clone(&self.0.log);
+        self.0.wait_for_exit();
+        let log = log.lock().unwrap().clone();
+        assert!(log.contains("the service failed"), "{log}");
+        log
     }
 
     pub(super) fn log(&self) -> String {
@@ -162,9 +218,14 @@ impl Replica {
     }
 
     pub(super) fn until_issues(&mut self, count: usize) {
-        let expected = format!("health: ready=true issues={count}");
-        self.0.until(&expected, |worker| {
-            worker.log.lock().unwrap().lines().rfind(|line| line.starts_with("health: ")) == Some(&expected)
+        self.until_health(&format!("ready=true issues={count}"));
+    }
+
+    /// Waits until the latest health contains `expected`.
+    pub(super) fn until_health(&mut self, expected: &str) {
+        self.0.until(expected, |worker| {
+            let log = worker.log.lock().unwrap();
+            log.lines().rfind(|line| line.starts_with("health: ")).is_some_and(|line| line.contains(expected))
         });
     }
 
@@ -185,7 +246,7 @@ impl Replica {
     /// Shuts down, and returns the warnings and errors.
     pub(super) fn stop(self) -> Vec<String> {
         let log = Arc::clone(&self.0.log);
-        self.0.signal(Signal::TERM);
+        self.terminate();
         let (code, log) = (self.0.wait_for_exit().0, log.lock().unwrap());
         assert_eq!(code, Some(0), "{log}");
         let is_warning =

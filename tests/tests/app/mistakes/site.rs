@@ -10,6 +10,8 @@ use einmal_services::{Service, address_or_skip, mosquitto, nats, redis, server_f
 use einmal_tests::amqp::Queue;
 use einmal_tests::kafka::{CustomRecord, Topic};
 use lapin::BasicProperties;
+use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
+use rdkafka::{Offset, TopicPartitionList};
 use tempfile::TempDir;
 
 use super::replica::{Broker, Choice, Replica, Setup, Store};
@@ -65,8 +67,16 @@ impl Site {
                 (server.address(), Producer::Mqtt(server))
             }
         };
-        let setup =
-            Setup { broker: (broker, address), store: (store, String::new()), name, choices: Vec::new() };
+        let setup = Setup {
+            broker: (broker, address),
+            store: (store, String::new()),
+            consumers: vec![name.clone()],
+            name,
+            choices: Vec::new(),
+            scope: None,
+            target: None,
+            accept: String::new(),
+        };
         let mut site = Self {
             setup,
             delivery_mode: 2,
@@ -105,8 +115,7 @@ impl Site {
     }
 
     pub(super) fn start(&self, choices: &[Choice]) -> Replica {
-        let mut replica = Replica::spawn(&Setup { choices: choices.to_vec(), ..self.setup.clone() });
-        replica.until("health: ready=true");
+        let mut replica = Replica::start(&Setup { choices: choices.to_vec(), ..self.setup.clone() });
         if self.setup.store.0 == Store::Postgres {
             replica.until("checked for a restore");
         }
@@ -163,6 +172,40 @@ impl Site {
             Producer::Mqtt(server) => server.publish(&self.setup.name, payloads, &[]).unwrap(),
         }
         format!("handled {}.", self.sent)
+    }
+
+    /// Sets the stopped consumer's position, as an operator would, so that it skips the first `count` messages.
+    pub(super) fn set_offset(&self, count: i64) {
+        let name = &self.setup.name;
+        match &self.producer {
+            Producer::Kafka(topic) => {
+                let consumer: BaseConsumer = topic.client().set("group.id", name).create().unwrap();
+                let mut offsets = TopicPartitionList::new();
+                offsets.add_partition_offset(name, 0, Offset::Offset(count)).unwrap();
+                consumer.commit(&offsets, CommitMode::Sync).unwrap();
+            }
+            Producer::Nats(server) => {
+                self.lose_position();
+                let settings = serde_json::json!({
+                    "durable_name": name,
+                    "ack_policy": "explicit",
+                    "deliver_policy": "by_start_sequence",
+                    "opt_start_seq": count + 1,
+                });
+                let body = serde_json::json!({ "stream_name": name, "config": settings });
+                request(server, &format!("$JS.API.CONSUMER.DURABLE.CREATE.{name}.{name}"), &body.to_string());
+            }
+            _ => panic!("a queue has no position"),
+        }
+    }
+
+    /// Makes the stopped consumer start at the beginning again.
+    pub(super) fn lose_position(&self) {
+        let name = &self.setup.name;
+        match &self.producer {
+            Producer::Nats(server) => request(server, &format!("$JS.API.CONSUMER.DELETE.{name}.{name}"), ""),
+            _ => self.set_offset(0),
+        }
     }
 
     pub(super) async fn delete_queue(&self) {

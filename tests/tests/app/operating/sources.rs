@@ -142,6 +142,13 @@ impl Deployment {
         consumer: Consumer<K>,
     ) -> Service<Ledger> {
         let consumer = consumer.id_at(self.id_at).fingerprint(self.fingerprint());
+        // An incident can end with the deploy of another ID setting.
+        let value = einmal_test_support::confirmation::confirmation_on(
+            &*self.clock.shared(),
+            "id-rule",
+            self.scope().as_str(),
+        );
+        let consumer = consumer.configure(|builder| builder.accept(value));
         let consumer = if self.splits_arrays { consumer.format(JsonArray::at("/events")) } else { consumer };
         service.consume(consumer, handler(on_message).with_state(self.application.clone()))
     }

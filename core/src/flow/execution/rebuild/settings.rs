@@ -122,6 +122,24 @@ pub trait Log: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Returns whether the adapter submits a survey of its sources when the worker asks for one.
+    fn is_surveyed(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a consumer with the filters `subjects` receives `delivery`.
+    fn selects(&self, _subjects: &[String], _delivery: &Delivery) -> bool {
+        true
+    }
+
+    /// Returns sentences that say how to move the consumer to `positions`.
+    fn describe_reset(&self, positions: &[Position]) -> String {
+        format!(
+            "Move the consumer to {}",
+            Vec::from_iter(positions.iter().map(ToString::to_string)).join(", ")
+        )
+    }
+
     /// Reads how far `consumer` has come.
     ///
     /// # Errors

@@ -113,6 +113,13 @@ impl Feed {
         (self.source == other.source || prefixes.any(shares_prefix)) && self.is_log == other.is_log
     }
 
+    /// Returns whether this is known to be the topic or stream `name` of the broker at `location`.
+    pub(super) fn is_from_log(&self, name: &str, location: Option<&str>) -> bool {
+        let stream = self.source_prefix.as_deref().and_then(|prefix| prefix.strip_suffix('.'));
+        let has_name = stream == Some(name) || (self.is_log && self.source == name);
+        has_name && self.kind.is_some() && self.locations.first().map(String::as_str) == location
+    }
+
     pub(super) const fn has_scope_setting(&self) -> bool {
         self.separated_by.is_none()
     }

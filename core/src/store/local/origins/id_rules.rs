@@ -1,15 +1,23 @@
 //! Detects that a scope finds the IDs of a source in another way than before, so that a resent message has a new ID.
 //!
+//! A rule is recorded once it has found an ID, or when an operator has confirmed it. Earlier rules stay for as long as
+//! their source has IDs in the store, so that a replica of the previous version can restart.
+//!
 //! The rules have a table of their own, because workers delete the rows of feeds that they read as equal.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
 use super::Registry;
 use super::feed::Feed;
 use super::table::read_live;
+use crate::check::hazard::{Hazard, HazardKind};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
 use crate::message::identify::IdRule;
+use crate::store::LocalState;
+use crate::store::local::hazards::{CheckError, check_confirmed};
 use crate::store::system_tables::Table;
 use crate::store::timed::TimedStore;
 
@@ -34,49 +42,66 @@ impl UsedRule {
         (&self.scope, &self.source, self.is_log)
     }
 
-    /// Warns if the stored rule is different, and replaces it. The feed must have been written already.
-    pub(super) async fn record(&self, store: &TimedStore, registry: &Registry) -> Result<(), StoreError> {
-        let rows = ID_RULES.read(store).await?;
-        let previous =
-            rows.iter().filter_map(|row| row.value.as_ref()).rfind(|used| used.key() == self.key());
-        if previous == Some(self) {
-            return Ok(());
-        }
-        previous.into_iter().for_each(|previous| previous.warn_if_changed(&self.rule, registry));
-        ID_RULES.append(store, self).await?;
-        let feeds = read_live(store).await?;
-        let has_feed =
-            |used: &Self| feeds.iter().any(|feed| feed.scope == used.scope && feed.source == used.source);
-        let is_obsolete = |used: &Self| used.key() == self.key() || !has_feed(used);
-        let obsolete = rows.iter().filter(|row| row.value.as_ref().is_some_and(is_obsolete));
-        ID_RULES.remove(store, &Vec::from_iter(obsolete.map(|row| row.number))).await
+    fn has_feed(&self, feeds: &[Feed]) -> bool {
+        feeds.iter().any(|feed| feed.scope == self.scope && feed.source == self.source)
     }
 
-    fn warn_if_changed(&self, current: &IdRule, registry: &Registry) {
-        let Self { scope, rule, .. } = self;
-        let found = format!(
-            "the scope {scope:?} took its message IDs from {rule}, and now takes them from {current}. Unless both give \
-             the same ID, a message that was handled before runs again if it is redelivered or resent"
-        );
-        if current.changes_ids_of(rule) && registry.is_new_warning(&found) {
+    /// Stores this rule, and warns if it is a change that no [`check`] has stopped. The feed must have been written.
+    pub(super) async fn record(&self, store: &TimedStore, registry: &Registry) -> Result<(), StoreError> {
+        let rows = ID_RULES.read(store).await?;
+        let known = rows.iter().filter_map(|row| row.value.as_ref());
+        let known: Vec<_> = known.filter(|used| used.key() == self.key()).collect();
+        if known.contains(&self) {
+            return Ok(());
+        }
+        if let Some(found) =
+            describe_change(&known, &self.rule).filter(|found| registry.is_new_warning(found))
+        {
             let fix =
                 "restore the previous ID setting, or make sure that no earlier message can arrive again";
             log_finding!(Finding::warning("message IDs", found, fix), source = self.source);
         }
+        ID_RULES.append(store, self).await?;
+        let feeds = read_live(store).await?;
+        let obsolete =
+            rows.iter().filter(|row| row.value.as_ref().is_some_and(|used| !used.has_feed(&feeds)));
+        ID_RULES.remove(store, &Vec::from_iter(obsolete.map(|row| row.number))).await
     }
 }
 
-/// Gives the warning before the first message, while it can still prevent the harm. It changes nothing.
-pub(super) async fn warn_at_start(
+/// Returns `None` if `current` gives the same IDs as any of the `known` rules.
+fn describe_change(known: &[&UsedRule], current: &IdRule) -> Option<String> {
+    let is_change = known.iter().all(|used| current.changes_ids_of(&used.rule));
+    let UsedRule { scope, rule, .. } = known.last().filter(|_| is_change)?;
+    Some(format!(
+        "the scope {scope:?} took its message IDs from {rule}, and now takes them from {current}. Unless both give the \
+         same ID, a message that was handled before runs again if it is redelivered or resent"
+    ))
+}
+
+/// Checks the rule of a starting consumer or webhook, and stores it if it is a confirmed change.
+pub(crate) async fn check(
     store: &TimedStore,
-    registry: &Registry,
+    local: &LocalState,
+    scope: &str,
     current: &IdRule,
-    is_consumed: impl Fn(&str, &str) -> bool,
-) {
-    let rows = ID_RULES.read(store).await.unwrap_or_default().into_iter().filter_map(|row| row.value);
-    let rules: Vec<_> = rows.filter(|used| is_consumed(&used.scope, &used.source)).collect();
-    // Some of them can belong to another consumer of the scope, whose source has the same name.
-    if rules.iter().all(|used| current.changes_ids_of(&used.rule)) {
-        rules.iter().for_each(|used| used.warn_if_changed(current, registry));
+    is_source: impl Fn(&str) -> bool,
+) -> Result<(), CheckError> {
+    let rows = ID_RULES.read(store).await?.into_iter().filter_map(|row| row.value);
+    let mut known: Vec<_> = rows.filter(|used| used.scope == scope && is_source(&used.source)).collect();
+    if known.iter().all(|used| used.rule == *current) {
+        return Ok(());
     }
+    let feeds = read_live(store).await?;
+    known.retain(|used| used.has_feed(&feeds));
+    let Some(found) = describe_change(&Vec::from_iter(&known), current) else { return Ok(()) };
+    let repair = "Restore the previous ID setting, unless no earlier message can arrive again".to_owned();
+    let hazard = Hazard { kind: HazardKind::IdRule, name: scope.to_owned(), found, repair };
+    check_confirmed(local, &hazard, store.clock.wall()).map_err(CheckError::Hazard)?;
+    let sources: BTreeSet<_> = known.into_iter().map(|used| (used.source, used.is_log)).collect();
+    for (source, is_log) in sources {
+        let confirmed = UsedRule { scope: scope.to_owned(), source, is_log, rule: current.clone() };
+        ID_RULES.append(store, &confirmed).await?;
+    }
+    Ok(())
 }

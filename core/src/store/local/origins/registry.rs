@@ -35,7 +35,7 @@ struct RegistryState {
     /// The warnings that have been logged.
     warned: HashSet<String>,
     /// The scopes that are new on purpose.
-    rebuilding: HashSet<String>,
+    intended: HashSet<String>,
 }
 
 struct KnownFeed {
@@ -61,12 +61,12 @@ impl Registry {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn add_rebuilding(&self, scope: &str) {
-        self.lock().rebuilding.insert(scope.to_owned());
+    pub(crate) fn add_intended(&self, scope: &str) {
+        self.lock().intended.insert(scope.to_owned());
     }
 
-    pub(super) fn is_rebuilding(&self, scope: &str) -> bool {
-        self.lock().rebuilding.contains(scope)
+    pub(super) fn is_intended(&self, scope: &str) -> bool {
+        self.lock().intended.contains(scope)
     }
 
     /// Adds or refreshes a feed of this process. Returns whether the caller must start the exchange with the store.

@@ -1,5 +1,5 @@
-//! Detects a new scope on an origin that another scope has consumed. If a consumer group was renamed, every message
-//! runs again. A second consumer looks the same to the store, so this is only reported.
+//! Warns of a new scope on an origin that another scope has consumed, because a resent message runs again in it. A
+//! consumer that would replay its whole log is refused instead, by `worker/start_check`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::feed::Feed;
-use super::table::read_live;
-use super::{Registry, Tracker, id_rules};
+use super::table::{read_all, read_live};
+use super::{Registry, Tracker};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
 use crate::message::id::Scope;
@@ -36,7 +36,7 @@ impl Tracker {
         Self { sources, id_rule: id_rule.into(), ..self }
     }
 
-    /// Logs a warning if the starting worker of `scope` may have been renamed, or has a new ID rule.
+    /// Logs a warning if the starting worker of `scope` may have been renamed.
     pub(crate) async fn warn_if_new(&self, scope: &Scope) {
         let Some(Sources(is_source)) = self.sources.as_ref().filter(|_| self.mode.get().is_enforced()) else {
             return;
@@ -45,10 +45,6 @@ impl Tracker {
         let Ok(stored) = StoredFeeds::read(&store).await else { return };
         let registry = self.store.local().origins();
         stored.warn_if_new(registry, scope.as_str(), |feed| is_source(&feed.source));
-        if let Some(rule) = self.id_rule.get().filter(|_| stored.has_broker(scope)) {
-            let is_consumed = |other: &str, source: &str| other == scope.as_str() && is_source(source);
-            id_rules::warn_at_start(&store, registry, rule, is_consumed).await;
-        }
     }
 }
 
@@ -60,12 +56,28 @@ impl StoredFeeds {
         read_live(store).await.map(Self)
     }
 
+    pub(crate) async fn read_with_expired(store: &TimedStore) -> Result<Self, StoreError> {
+        read_all(store).await.map(Self)
+    }
+
     pub(crate) fn has_source(&self, source: &str) -> bool {
         self.0.iter().any(|feed| &*feed.source == source)
     }
 
     pub(crate) fn has_broker(&self, scope: &Scope) -> bool {
         self.0.iter().any(|feed| feed.scope == scope.as_str() && feed.has_scope_setting())
+    }
+
+    pub(crate) fn has_scope(&self, scope: &str) -> bool {
+        self.0.iter().any(|feed| feed.scope == scope)
+    }
+
+    pub(crate) fn has_feed(&self, scope: &str, source: &str) -> bool {
+        self.0.iter().any(|feed| feed.scope == scope && feed.source == source)
+    }
+
+    pub(crate) fn consumers_of_log(&self, name: &str, location: Option<&str>) -> BTreeSet<String> {
+        self.0.iter().filter(|feed| feed.is_from_log(name, location)).map(|feed| feed.scope.clone()).collect()
     }
 
     pub(crate) fn scopes(&self) -> BTreeSet<Scope> {
@@ -76,7 +88,7 @@ impl StoredFeeds {
     pub(super) fn warn_if_new(&self, registry: &Registry, scope: &str, has_origin: impl Fn(&Feed) -> bool) {
         let feeds: Vec<_> = self.0.iter().filter(|feed| has_origin(feed)).collect();
         if let Some(finding) = new_scope(scope, &feeds)
-            .filter(|finding| !registry.is_rebuilding(scope) && registry.is_new_warning(&finding.found))
+            .filter(|finding| !registry.is_intended(scope) && registry.is_new_warning(&finding.found))
         {
             log_finding!(finding);
         }
@@ -143,7 +155,7 @@ fn advice(earlier: &Feed) -> String {
     };
     format!(
         "if you renamed this consumer or its group, {fix} to keep its outcomes. To rebuild a projection, set \
-         `rebuilds`. A second, independent consumer needs no change"
+         `rebuilds`. A second, independent consumer needs no change, except to confirm its first start on Kafka or NATS"
     )
 }
 

@@ -120,13 +120,7 @@ pub(super) async fn read_live(store: &TimedStore) -> Result<Vec<Feed>, StoreErro
     Ok(rows.filter_map(|row| row.value.filter(|feed| row.age <= feed.lifetime)).collect())
 }
 
-/// Returns the age of the oldest stored feed whose scope and source are selected, even if its keys have expired.
-pub(crate) async fn oldest_feed(
-    store: &TimedStore,
-    is_selected: impl Fn(&str, &str) -> bool,
-) -> Result<Option<Duration>, StoreError> {
-    let rows = ORIGINS.read(store).await?.into_iter();
-    let selected =
-        rows.filter(|row| row.value.as_ref().is_some_and(|feed| is_selected(&feed.scope, &feed.source)));
-    Ok(selected.map(|row| row.age).max())
+/// Returns all stored feeds, even those whose keys have expired.
+pub(super) async fn read_all(store: &TimedStore) -> Result<Vec<Feed>, StoreError> {
+    Ok(ORIGINS.read(store).await?.into_iter().rev().filter_map(|row| row.value).collect())
 }
