@@ -45,6 +45,9 @@ pub(crate) struct RedriveArgs {
     /// Run a single dead letter with the bytes of this file as its payload. The original is archived.
     #[arg(long, value_name = "FILE")]
     replace_payload: Option<PathBuf>,
+    /// Also run messages whose time to live has ended. By default, they are skipped.
+    #[arg(long)]
+    include_expired: bool,
     /// Start the redrive, and exit without waiting for it to end.
     #[arg(long)]
     detach: bool,
@@ -135,7 +138,12 @@ async fn redrive(
     output: &mut RedriveOutput,
 ) -> Result<Exit> {
     let filter = crate::scope::resolve_filter(&store.operator, args.filter.filter(false)?).await?;
-    let options = RedriveOptions { rate: args.rate, max_failed: args.max_failed, as_id: args.as_id.clone() };
+    let options = RedriveOptions {
+        rate: args.rate,
+        max_failed: args.max_failed,
+        as_id: args.as_id.clone(),
+        include_expired: args.include_expired,
+    };
     let selection = store.operator.matching(args.filter.content()).select(&filter).await?;
     if selection.is_empty() {
         return dead_letters::explain_no_match(store, &filter).await.map(|()| Exit::NotDone);
@@ -353,6 +361,7 @@ fn describe_preview(preview: &Preview) -> String {
             needs_id,
             "will run only if a worker now finds a new ID: the ID is missing or used by a different message",
         ),
+        (preview.expired, "will be skipped: the message has expired, and runs only with --include-expired"),
         (unreadable, "will be skipped: the dead letter can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),
         (gone, "will be skipped: someone else has just redriven or archived the dead letter"),

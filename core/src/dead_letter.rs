@@ -41,7 +41,8 @@ pub enum DeadLetterReason {
     Undecodable,
     /// The broker's client cannot read the message, so nothing is known about it.
     Unreadable,
-    /// The message has no payload, and the tombstone policy is to [dead-letter it](crate::Tombstones::DeadLetter).
+    /// The message has no payload, and the tombstone policy is to [dead-letter it](crate::Tombstones::DeadLetter),
+    /// or it may be all that remains of a [`Debezium`](crate::format::Debezium) deletion.
     Tombstone,
 }
 

@@ -172,9 +172,10 @@ pub mod __private {
     pub use crate::message::delivery_id::{delivery_id_header, keep_delivery_id};
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::fingerprint::with_whole_path;
+    pub use crate::message::format::debezium::is_debezium_deletion;
     pub use crate::message::format::event::with_union_branches;
     pub use crate::message::identify::{has_envelope, with_id_choices};
-    pub use crate::message::marks::{near_delivery_limit, sharing_missing_key};
+    pub use crate::message::marks::{near_delivery_limit, sharing_missing_key, tombstone_after_gap};
     pub use crate::message::order_field::string_or_number;
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
     pub use crate::operator::endpoints::{

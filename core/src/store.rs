@@ -7,6 +7,7 @@
 //! [transactions](transactional::TransactionalStore), which the inbox needs, and [steps](steps::StepStore).
 
 mod capabilities;
+pub(crate) mod dates;
 mod early_expiry;
 #[cfg(any(feature = "sled", feature = "fjall"))]
 pub mod embedded;

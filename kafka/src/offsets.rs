@@ -13,8 +13,9 @@ pub(crate) mod ledger;
 mod offloaded;
 pub(crate) mod partition;
 mod sharing;
+mod tombstones;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// An offset to commit. As in Kafka, this is the offset of the next message to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +58,8 @@ pub(crate) struct OffsetTracker {
     floor: Option<NextOffset>,
     /// The commit whose result has not arrived yet.
     in_flight: Option<NextOffset>,
+    /// The offsets of the unsettled [tombstones] that follow a gap.
+    after_gap: BTreeSet<i64>,
 }
 
 impl OffsetTracker {
@@ -69,6 +72,15 @@ impl OffsetTracker {
         self.floor.get_or_insert(NextOffset::at(offset));
         self.received.push_back((offset, false));
         Received::New
+    }
+
+    /// Keeps commits inside the gap before `offset` until that is settled, so that the next owner sees the gap too.
+    fn mark_after_gap(&mut self, offset: i64) {
+        self.after_gap.insert(offset);
+    }
+
+    fn is_after_gap(&self, offset: i64) -> bool {
+        self.after_gap.contains(&offset)
     }
 
     /// Returns the first offset that would be new.
@@ -92,6 +104,7 @@ impl OffsetTracker {
         let Ok(index) = self.received.binary_search_by_key(&offset, |(offset, _)| *offset) else {
             return false;
         };
+        self.after_gap.remove(&offset);
         let was_unsettled =
             self.received.get_mut(index).is_some_and(|(_, is_settled)| !std::mem::replace(is_settled, true));
         while self.received.front().is_some_and(|(_, is_settled)| *is_settled) {
@@ -107,10 +120,11 @@ impl OffsetTracker {
 
     /// Returns the low-water mark: the first unsettled offset, or the offset after the last received one.
     fn low_water_mark(&self) -> Option<NextOffset> {
-        match self.received.front() {
-            Some((first_unsettled, _)) => Some(NextOffset::at(*first_unsettled)),
-            None => self.last.map(NextOffset::after),
-        }
+        let mark = match self.received.front() {
+            Some((first_unsettled, _)) => NextOffset::at(*first_unsettled),
+            None => NextOffset::after(self.last?),
+        };
+        Some(if self.is_after_gap(mark.get()) { NextOffset::at(mark.get().saturating_sub(1)) } else { mark })
     }
 
     /// Returns the offset to commit, if it is higher than the committed one. Returns `None` while a commit is in

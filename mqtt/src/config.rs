@@ -5,6 +5,7 @@ use std::time::Duration;
 use einmal::InvalidSetting;
 use einmal::outbox::Bound;
 
+use crate::decoder::{PAYLOAD_LIMIT, PayloadLimits};
 use crate::link::Session;
 use crate::{MqttConnection, topic};
 
@@ -92,14 +93,16 @@ impl MqttConfigBuilder {
         self
     }
 
-    /// Sets the size above which a message is dead-lettered, up to 16 MiB. The default is 1 MiB. If a message is more
-    /// than 128 KiB too large, its dead letter has no payload.
+    /// Sets the size above which a message is dead-lettered, up to 16 MiB. The default is 1 MiB.
+    ///
+    /// Without this setting, such a dead letter keeps a payload of up to 16 MiB. Setting it also limits the memory for
+    /// one message: if a message is more than 128 KiB too large, its dead letter has no payload.
     ///
     /// An embedded store needs room for three times a message's size, and all later messages wait until it has that.
     /// The worker warns when it is built if this is above a fifth of the store's `max_bytes`. A message above half of
     /// `max_bytes` can be dead-lettered without its payload.
     pub const fn max_payload(mut self, bytes: usize) -> Self {
-        self.0.session.max_payload = bytes;
+        self.0.session.payload_limits = PayloadLimits::from_max_payload(bytes);
         self
     }
 
@@ -158,7 +161,7 @@ impl MqttConfigBuilder {
             return Err(InvalidSetting::new("session_expiry", "must be at least 1s"));
         }
         InvalidSetting::unless_within("keep_alive", &session.keep_alive, seconds(1)..=seconds(18 * 3600))?;
-        InvalidSetting::unless_within("max_payload", &session.max_payload, 1..=16 << 20)?;
+        InvalidSetting::unless_within("max_payload", &session.payload_limits.handled, 1..=PAYLOAD_LIMIT)?;
         InvalidSetting::unless_within("receive_maximum", &session.receive_maximum, 1..=u16::MAX)?;
         Ok(MqttConfig { connection: config.connection.checked()?, ..config })
     }

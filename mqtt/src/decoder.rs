@@ -9,6 +9,25 @@ use rumqttc::{Disconnect, Packet, PacketType, PubAck, PubAckReason, Publish, QoS
 
 /// The allowance for a packet's topic and properties.
 const MAX_OVERHEAD: usize = 128 << 10;
+const DEFAULT_MAX_PAYLOAD: usize = 1 << 20;
+/// The largest payload that is ever read into memory.
+pub(crate) const PAYLOAD_LIMIT: usize = 16 << 20;
+
+/// The sizes above which a message is not handled, and above which it is not even read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PayloadLimits {
+    pub(crate) handled: usize,
+    retained: usize,
+}
+
+impl PayloadLimits {
+    pub(crate) const DEFAULT: Self = Self { handled: DEFAULT_MAX_PAYLOAD, retained: PAYLOAD_LIMIT };
+
+    /// A program that sets `max_payload` relies on it to limit its memory too.
+    pub(crate) const fn from_max_payload(bytes: usize) -> Self {
+        Self { handled: bytes, retained: bytes }
+    }
+}
 
 pub(crate) enum Frame {
     Packet(Packet),
@@ -18,14 +37,14 @@ pub(crate) enum Frame {
 
 pub(crate) struct Decoder {
     pub(crate) input: BytesMut,
-    max_payload: usize,
+    limits: PayloadLimits,
     /// The remaining bytes of an oversized packet.
     to_skip: usize,
 }
 
 impl Decoder {
-    pub(crate) fn new(max_payload: usize) -> Self {
-        Self { input: BytesMut::new(), max_payload, to_skip: 0 }
+    pub(crate) fn new(limits: PayloadLimits) -> Self {
+        Self { input: BytesMut::new(), limits, to_skip: 0 }
     }
 
     /// Returns `None` if it needs more input.
@@ -39,12 +58,16 @@ impl Decoder {
             Err(Error::InsufficientBytes(_)) => return Ok(None),
             other => other?.frame_length(),
         };
-        let kept = if size > self.max_payload + MAX_OVERHEAD { MAX_OVERHEAD } else { size };
+        let kept = if size > self.limits.retained + MAX_OVERHEAD { MAX_OVERHEAD } else { size };
         let Some([first, rest @ ..]) = self.input.get(..kept) else { return Ok(None) };
         let length_bytes = 1 + rest.iter().take_while(|byte| **byte >= 0x80).count();
         let header = FixedHeader::new(*first, length_bytes, size.saturating_sub(1 + length_bytes));
         let mut packet = self.input.split_to(kept);
         self.to_skip = size - kept;
+        if kept > self.limits.handled + MAX_OVERHEAD {
+            // Later packets would otherwise keep the large buffer alive.
+            self.input = BytesMut::from(&*self.input);
+        }
         let kind = header.packet_type()?;
         if !matches!(kind, PacketType::Publish | PacketType::PubAck | PacketType::Disconnect) {
             return Ok(Some(Frame::Packet(Packet::read(&mut packet, None)?)));
@@ -63,7 +86,7 @@ impl Decoder {
             return Ok(Some(Frame::Packet(Packet::PubAck(PubAck::read(header, packet).unwrap_or(refusal)))));
         }
         let too_large =
-            || format!("its packet of {size} bytes exceeds `max_payload` ({} bytes)", self.max_payload);
+            || format!("its packet of {size} bytes exceeds `max_payload` ({} bytes)", self.limits.handled);
         Ok(Some(match Publish::read(header, packet) {
             read if kept < size => {
                 let publish = read.or_else(|error| without_properties(header, body).ok_or(error))?;
@@ -72,7 +95,9 @@ impl Decoder {
                     too_large() + ", so its payload was discarded",
                 )
             }
-            Ok(publish) if publish.payload.len() > self.max_payload => Frame::Unusable(publish, too_large()),
+            Ok(publish) if publish.payload.len() > self.limits.handled => {
+                Frame::Unusable(publish, too_large())
+            }
             Ok(publish) => Frame::Packet(Packet::Publish(publish)),
             Err(error) => {
                 let problem = format!("its topic or properties are invalid: {error}");

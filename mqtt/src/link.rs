@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::connection::{MqttConnection, Stream};
-use crate::decoder::{Decoder, Frame};
+use crate::decoder::{Decoder, Frame, PayloadLimits};
 
 /// This is below a relay's default time limit, so that its error names the cause.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(9);
@@ -80,7 +80,7 @@ pub(crate) struct Session {
     pub(crate) expiry: u32,
     pub(crate) keep_alive: Duration,
     pub(crate) receive_maximum: u16,
-    pub(crate) max_payload: usize,
+    pub(crate) payload_limits: PayloadLimits,
 }
 
 impl Session {
@@ -92,7 +92,7 @@ impl Session {
             expiry: 0,
             keep_alive: Duration::from_secs(30),
             receive_maximum: 256,
-            max_payload: 1 << 20,
+            payload_limits: PayloadLimits::DEFAULT,
         }
     }
 }
@@ -132,7 +132,7 @@ impl Link {
         let mut link = Self {
             reader,
             writer,
-            decoder: Decoder::new(session.max_payload),
+            decoder: Decoder::new(session.payload_limits),
             output: BytesMut::new(),
             is_flushed: true,
             max_outgoing: None,

@@ -53,7 +53,7 @@ impl Adapter for MqttConfig {
             einmal::__private::discard_dead_letters(&mut chosen.settings);
         }
         let intake = JobIntake::join("mqtt:", self.bound, chosen, worker)?;
-        einmal::__private::warn_if_store_is_too_small(&intake, self.session.max_payload);
+        einmal::__private::warn_if_store_is_too_small(&intake, self.session.payload_limits.handled);
         if self.max_dead_letters.is_some() {
             einmal::__private::declare_unattended(&intake);
         }

@@ -12,7 +12,9 @@ use crate::handler_error::causes;
 /// `classify` in `einmal-app`, as in `handler(f).classify(reject_bad_data(&["known_status"]))`.
 ///
 /// It rejects these errors, and leaves all others to be retried:
-/// - SQLSTATE class 22, such as a NUL character, a text that is too long or a number that is out of range.
+/// - SQLSTATE class 22, such as a NUL character, a text that is too long or a number that is out of range. A sequence
+///   that has run out (2200H) is excepted, because it fails good messages too.
+/// - An exceeded limit (54000) that names a constraint, such as a value that is too long for its index.
 /// - A violation of `NOT NULL` (23502).
 /// - A violation of one of `constraints`, which are names as the server reports them, without a schema.
 ///
@@ -37,7 +39,8 @@ pub fn reject_bad_data(
     }
 }
 
-/// A data exception (class 22) or a constraint violation (class 23), without the values that the server has quoted.
+/// A data exception (class 22), a constraint violation (class 23) or an index's limit (54000), without the values that
+/// the server has quoted.
 ///
 /// It is also the source of such a `StoreError` from a `PostgresTx`, which otherwise has only a text.
 #[derive(Clone, Debug)]
@@ -48,7 +51,9 @@ pub(crate) struct Refusal {
 
 impl Refusal {
     fn new(state: &str, constraint: Option<&str>) -> Option<Self> {
-        matches!(state.get(..2), Some("22" | "23"))
+        // Without a constraint, the limit is the server's own, such as that of its transaction IDs.
+        let is_index_limit = state == SqlState::PROGRAM_LIMIT_EXCEEDED.code() && constraint.is_some();
+        (is_index_limit || matches!(state.get(..2), Some("22" | "23")))
             .then(|| Self { state: state.to_owned(), constraint: constraint.map(str::to_owned) })
     }
 
@@ -75,7 +80,8 @@ impl Refusal {
     }
 
     fn is_bad_data(&self, constraints: &[String]) -> bool {
-        self.state.starts_with("22")
+        self.state.starts_with("22") && self.state != SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED.code()
+            || self.state == SqlState::PROGRAM_LIMIT_EXCEEDED.code()
             || self.state == SqlState::NOT_NULL_VIOLATION.code()
             || self.constraint.as_ref().is_some_and(|name| constraints.contains(name))
     }

@@ -95,6 +95,7 @@ impl ActionRequest {
             rate: context.form.number("rate")?.unwrap_or(defaults.rate),
             max_failed: context.form.number("max_failed")?.unwrap_or(defaults.max_failed),
             as_id: context.id("as_id")?,
+            include_expired: context.form.get("include_expired").is_some(),
         };
         let selection = select(context, &filter).await?;
         if selection.is_empty() {
@@ -105,10 +106,12 @@ impl ActionRequest {
 
     async fn confirmation(self, context: &RequestContext) -> PageResult {
         let Self { action, filter, params, options, selection } = self;
+        let mut has_expired = false;
         let effect = match action {
             DeadLetterAction::Redrive => {
                 let warnings = redrive_warnings(context, &selection).await?;
                 let estimate = context.operator().estimate(&selection, &options).await?;
+                has_expired = estimate.preview.expired > 0;
                 let overtaken = describe_overtaken(context.operator(), &selection).await?;
                 html! {
                     (redrive_effect(&estimate, &options))
@@ -154,7 +157,7 @@ impl ActionRequest {
                 h2 { "What will happen" }
                 (effect)
             },
-            fields: html! { @if action == DeadLetterAction::Redrive { (redrive_fields(&options)) } },
+            fields: html! { @if action == DeadLetterAction::Redrive { (redrive_fields(&options, has_expired)) } },
             target: action.link(&params.with("as_id", as_id).with_all("pick", context.query.all("pick"))),
             digest: selection.digest(),
             cancel: filter::params(&context.query).link(back),
@@ -269,6 +272,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
             preview.needs_id,
             "will be identified again: the ID is missing or used by a different message. A worker will run each new ID once.",
         ),
+        ("expired", preview.expired, "will be skipped unless you include it below: the message has expired."),
         ("unreadable", preview.unreadable, "will be skipped: the dead letter cannot be read."),
         (
             "gone",
@@ -295,7 +299,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
     }
 }
 
-fn redrive_fields(options: &RedriveOptions) -> Markup {
+fn redrive_fields(options: &RedriveOptions, has_expired: bool) -> Markup {
     html! {
         .fields {
             label {
@@ -306,6 +310,9 @@ fn redrive_fields(options: &RedriveOptions) -> Markup {
                 "Stop above this failure rate (%)"
                 input type="number" name="max_failed" min="0" max="100" value=(options.max_failed) required;
             }
+        }
+        @if has_expired {
+            label.pick { input type="checkbox" name="include_expired" value="1"; " Also run the messages that have expired" }
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Tests that each action does exactly what its confirmation page described, or nothing.
 
+use einmal::DedupStore;
 use einmal::operator::RedriveState;
 use einmal::store::State;
+use einmal::store::queue::{ListKind, QueueName};
 
-use crate::fixture::{Fixture, NAME, confirm, get, key, post, send};
+use crate::fixture::{Fixture, NAME, confirm, get, key, open, post, send};
 
 #[tokio::test]
 async fn every_confirmation_names_the_store_and_has_a_reason_field() {
@@ -128,4 +130,22 @@ async fn key_completed_after_the_confirmation_is_not_forgotten() {
     fixture.complete("done").await;
     let before = fixture.state().await;
     assert_eq!((send(&router, post(&path), &body).await.status, fixture.state().await), (409, before));
+}
+
+#[tokio::test]
+async fn redrive_offers_to_include_expired_messages() {
+    for (fields, is_included) in [("", false), ("&include_expired=1", true)] {
+        let fixture = Fixture::new().await;
+        fixture.add_dead_letter("valve", "rejected", &[("einmal-expires-at", "1")]).await;
+        let router = fixture.router();
+        let path = "/move?action=redrive&id=valve";
+        let page = open(&router, path).await;
+        page.assert_shows(&["the message has expired", "Also run the messages that have expired"]);
+        assert_eq!(confirm(&router, path, fields).await.status, 303);
+        let queue = fixture.operator.redrives().await.unwrap().remove(0).queue;
+        let queue = QueueName::new(format!("einmal:redrives:{queue}")).unwrap();
+        let plans = fixture.store.queue().unwrap().list(&queue, ListKind::Waiting, None, 9).await.unwrap();
+        let includes = |body: &[u8]| String::from_utf8_lossy(body).contains(r#""include_expired":true"#);
+        assert_eq!(plans.entries.iter().any(|plan| includes(&plan.body)), is_included);
+    }
 }

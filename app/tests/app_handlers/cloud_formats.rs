@@ -7,9 +7,7 @@ use einmal::format::{CloudEvents, Format, MAX_EVENTS, S3Events};
 use einmal::{Clock, Delivery, IdSource, Identify, MemoryStore, Position, Run, SystemClock};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Bytes, Json, MessageId, Plain, Router, State, handler};
-use einmal_test_support::logs::Logs;
 use serde_json::{Value, json};
-use tracing::instrument::WithSubscriber;
 
 const MESSAGES: &str = include_str!("../../../tests/data/cloud/messages.jsonl");
 const S3: &str = include_str!("../../../tests/data/cloud/s3.json");
@@ -206,25 +204,21 @@ async fn s3_test_event_is_skipped_and_other_messages_are_refused() {
 }
 
 #[tokio::test]
-async fn celery_task_that_runs_before_its_eta_causes_one_warning() {
+async fn celery_task_is_postponed_until_its_eta() {
     let task = |eta: &str| message("[]", &[("id", "1"), ("task", "remind"), ("eta", eta)]);
     let now = UNIX_EPOCH + Duration::from_micros(SystemClock.wall().as_micros());
     let soon = humantime::format_rfc3339_seconds(now + Duration::from_secs(600)).to_string();
     let now = humantime::format_rfc3339_micros(now).to_string();
-    for (task, warnings) in [
-        (captured("eta").remove(0), 1),
-        (task(&soon.replace('Z', "")), 1),
-        (task(&soon.replace('Z', "+00:30")), 0),
-        (task(&now.replace('Z', "-01:00")), 1),
-        (task(&now.replace('Z', "+00:00")), 0),
-        (task("soon"), 0),
-        (message("{}", &[("id", "parcel"), ("eta", &soon)]), 0),
+    for (task, expected) in [
+        (captured("eta").remove(0), Outcome::Postponed),
+        (task(&soon.replace('Z', "")), Outcome::Postponed),
+        (task(&soon.replace('Z', "+00:30")), Outcome::Handled),
+        (task(&now.replace('Z', "-01:00")), Outcome::Postponed),
+        (task(&now.replace('Z', "+00:00")), Outcome::Handled),
+        (task("soon"), Outcome::Handled),
+        (message("{}", &[("id", "parcel"), ("eta", &soon)]), Outcome::Handled),
     ] {
-        let (test, logs) = (Harness::new(handler(|| async {})), Logs::default());
-        let subscriber = logs.subscriber(tracing::Level::INFO);
-        let twice = async { [test.process(&task).await, test.process(&task).await] };
-        assert_eq!(twice.with_subscriber(subscriber).await, [Outcome::Handled, Outcome::Duplicate]);
-        let log = logs.text();
-        assert_eq!(log.matches("before its `eta`").count(), warnings, "{:?}: {log}", task.headers());
+        let test = Harness::new(handler(|| async {}));
+        assert_eq!(test.process(&task).await, expected, "{:?}", task.headers());
     }
 }

@@ -21,6 +21,7 @@ use super::{Flow, IsolationPermit, Lease, Message, Order, modes};
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Stage, Token};
 use crate::error::StoreError;
 use crate::message::delivery::Position;
+use crate::message::format::celery;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identity;
 use crate::mode::Mode;
@@ -197,6 +198,7 @@ async fn request_claims(
         }
         let claimed = claim.map(|claim| new_lease(flow, mode, subject, claim, kind, sent_at));
         let mut lease = modes::apply_to_claim(flow, mode, subject, claimed)?;
+        lease.eta = subject.message().and_then(|message| celery::eta(&message.delivery));
         lease.is_rebuilding = were_handled.get(index) == Some(&true);
         if subject.queued().is_some_and(|entry| entry.has_other_source) {
             lease.batch_role = BatchRole::Single;

@@ -2,6 +2,7 @@
 
 pub(super) mod attempt;
 pub(crate) mod batch;
+mod early_messages;
 pub(super) mod expiry;
 pub(super) mod isolation;
 pub(super) mod late_messages;

@@ -110,6 +110,9 @@ impl Jobs {
     /// open, has failed again since, or can't be read. The same applies if its ID now has an outcome whose content is not
     /// known to be the same: change the job's key to run it, or discard it.
     ///
+    /// Nothing changes either if its message has [expired](crate::Delivery::expires_at). To run it, remove the expiry time
+    /// from the job's `delivery`.
+    ///
     /// Finished steps are skipped. If you have changed the job's key, they run again, and a warning names them.
     ///
     /// # Errors

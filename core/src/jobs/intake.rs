@@ -29,6 +29,9 @@ const MAX_RETAINED_BYTES: usize = 32 << 20;
 const PARTS_FOR_QUEUE: u64 = 5;
 /// A payload above one of this many parts of `max_bytes` is discarded if it has no space as a dead letter.
 const PARTS_FOR_DEAD_LETTER: u64 = 2;
+/// A smaller dead letter can't take an embedded store far beyond its limit.
+const LARGE_DEAD_LETTER: u64 = 1 << 20;
+const NO_SPACE: &str = "there is no space for a new dead letter";
 
 /// Stores a broker's messages as jobs, ordered by their [key](Delivery::key) or by a field. Use it in an
 /// [`Adapter`](crate::worker::Adapter) for a broker that drops messages if they are not acknowledged quickly.
@@ -112,11 +115,7 @@ impl JobIntake {
     pub async fn accept(&self, deliveries: &[Delivery]) -> Result<(), Unsettled> {
         match (self.accept_whole(deliveries).await, deliveries) {
             (Err(Unsettled::Store(error)), [delivery]) if self.exceeds_store(delivery, &error) => {
-                let problem = format!(
-                    "its {} bytes are too large for the store, so its payload was discarded: raise `max_bytes`",
-                    delivery.size()
-                );
-                self.reject(delivery.clone().with_payload(Some(bytes::Bytes::new())), &problem).await
+                self.reject_without_payload(delivery).await
             }
             (result, _) => result,
         }
@@ -245,10 +244,32 @@ impl JobIntake {
 
     /// Dead-letters a message that the adapter can't accept. `problem` completes "rejected because".
     ///
+    /// A payload that is larger than half of an embedded store's `max_bytes` is discarded.
+    ///
     /// # Errors
     /// The same as for [`accept`](Self::accept).
     pub async fn reject(&self, delivery: Delivery, problem: &str) -> Result<(), Unsettled> {
+        let bytes = delivery.payload().map_or(0, |payload| payload.len() as u64);
+        if let Some(max_bytes) = self.max_bytes().filter(|_| bytes > LARGE_DEAD_LETTER) {
+            if bytes > max_bytes / PARTS_FOR_DEAD_LETTER {
+                return self.reject_without_payload(&delivery).await;
+            }
+            let store = &self.worker.jobs().shared.store;
+            let stats = store.call(store.stats()).await.map_err(Unsettled::Store)?;
+            if stats.bytes_left.is_some_and(|left| bytes >= left) {
+                return Err(store_error(StoreErrorKind::Full, NO_SPACE));
+            }
+        }
         self.dead_letter(flow::reject(self.flow(), &Message::new(delivery), problem)).await
+    }
+
+    async fn reject_without_payload(&self, delivery: &Delivery) -> Result<(), Unsettled> {
+        let problem = format!(
+            "its {} bytes are too large for the store, so its payload was discarded: raise `max_bytes`",
+            delivery.size()
+        );
+        let message = Message::new(delivery.clone().with_payload(Some(bytes::Bytes::new())));
+        self.dead_letter(flow::reject(self.flow(), &message, &problem)).await
     }
 
     async fn enqueue(&self, jobs: Vec<Job>) -> Result<Vec<Option<Enqueued>>, Unsettled> {
@@ -264,7 +285,7 @@ impl JobIntake {
     async fn dead_letter(&self, publish: impl Future<Output = Disposition>) -> Result<(), Unsettled> {
         // A store never refuses a dead letter, so these could use up the space that it needs to drain.
         if self.worker.health().issue(IssueKind::Disk).is_reported() {
-            return Err(store_error(StoreErrorKind::Full, "there is no space for a new dead letter"));
+            return Err(store_error(StoreErrorKind::Full, NO_SPACE));
         }
         match publish.await {
             Disposition::Settle(settled) => self.worker.worker.count(FinalResult::from_settled(&settled)),

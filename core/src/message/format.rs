@@ -7,7 +7,7 @@ mod array;
 pub(crate) mod celery;
 mod cloud_events;
 mod connect;
-mod debezium;
+pub(crate) mod debezium;
 mod decoder;
 pub(crate) mod event;
 pub(crate) mod hint;

@@ -168,7 +168,7 @@ pub struct Identify {
 ///
 /// Celery retries and MassTransit redeliveries reuse an ID because they want another run, so they get the ID
 /// `<id>#retry-N`. To deduplicate them instead, read the ID with `IdSource::custom`. A Celery task with a future `eta`
-/// runs immediately, with a warning.
+/// waits until then.
 ///
 /// A record's key is never used, because its purpose is ordering. Its position is not used, because it changes when a
 /// producer resends. The header `idempotency-key` is not used, because services copy a request's key to every message

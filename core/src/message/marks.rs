@@ -8,6 +8,8 @@ pub(crate) struct Marks {
     pub(crate) shares_missing_key: bool,
     /// See [`near_delivery_limit`].
     pub(crate) is_near_limit: bool,
+    /// See [`tombstone_after_gap`].
+    pub(crate) is_tombstone_after_gap: bool,
 }
 
 /// For adapters: marks a delivery whose source is a single sequence, such as a queue. In an ordered worker, the messages
@@ -22,5 +24,12 @@ pub fn sharing_missing_key(mut delivery: Delivery) -> Delivery {
 #[must_use]
 pub fn near_delivery_limit(mut delivery: Delivery) -> Delivery {
     delivery.marks_mut().is_near_limit = true;
+    delivery
+}
+
+/// For adapters: marks a tombstone that follows a gap in the offsets, where compaction may have removed a record.
+#[must_use]
+pub fn tombstone_after_gap(mut delivery: Delivery) -> Delivery {
+    delivery.marks_mut().is_tombstone_after_gap = true;
     delivery
 }

@@ -67,11 +67,15 @@ pub struct RedriveOptions {
     /// The ID to assign to a single dead letter that [has none of its own](DeadLetterKind::NeedsId), or whose ID was
     /// [reused](Redrivability::IdReused).
     pub as_id: Option<MessageId>,
+    /// Whether messages run although they have [expired](crate::Delivery::expires_at). By default, their dead letters
+    /// are skipped.
+    #[serde(default)]
+    pub include_expired: bool,
 }
 
 impl Default for RedriveOptions {
     fn default() -> Self {
-        Self { rate: 100, max_failed: 20, as_id: None }
+        Self { rate: 100, max_failed: 20, as_id: None, include_expired: false }
     }
 }
 
@@ -166,7 +170,7 @@ pub struct RedriveCounts {
     /// Messages that failed again, and are new dead letters.
     pub failed: u32,
     /// Dead letters that were left in place, because their ID is no longer marked as failed by the attempt that
-    /// produced them, or because the worker found no usable ID.
+    /// produced them, because the worker found no usable ID, or because the message has expired.
     pub refused: u32,
     /// Dead letters that someone else had already removed.
     pub gone: u32,
@@ -268,6 +272,8 @@ impl Operator {
     /// If a dead letter is skipped and no other delivery will come, force its ID and redrive it again. Workers of jobs
     /// skip dead letters without an ID of their own. You can assign an ID to a single such dead letter
     /// once (`einmal redrive --as`), provided that the store doesn't know that ID.
+    ///
+    /// An expired message is skipped, unless the options [include it](RedriveOptions::include_expired).
     ///
     /// Messages that the broker or another program dead-lettered have the reason `foreign`. The worker determines their
     /// IDs during the redrive, which is refused with `per_topic` or position-based IDs.

@@ -10,20 +10,23 @@ use super::{Policy, PolicyBuilder};
 /// ```
 /// use einmal::{OnExpired, Policy};
 ///
-/// let policy = Policy::builder().on_expired(OnExpired::DeadLetter).build()?;
+/// let policy = Policy::builder().on_expired(OnExpired::Run).build()?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnExpired {
-    /// Run the handler, and report that in the log, the metrics and the worker's health. This is the default.
-    #[default]
+    /// Run the handler, and report that in the log, the metrics and the worker's health.
     Run,
-    /// Dead-letter the message with the reason `parked` and the detail "expired: its time to live has ended".
-    /// Redriving that dead letter runs the message. Redriving any other dead letter checks its expiry time again.
+    /// Dead-letter the message with the reason `parked` and the detail "expired: its time to live has ended". This is
+    /// the default. A redrive runs it only with [`include_expired`](crate::operator::RedriveOptions::include_expired).
+    ///
+    /// If an embedded store has been written at a later date than the system's, the messages from before this start wait
+    /// until the date is set, and newer messages expire by elapsed time.
     ///
     /// After an interrupted attempt, [`recover`](crate::Settings::recover) is called first. In
     /// [`Observe` and `Off`](crate::Mode), this acts like `Run`.
+    #[default]
     DeadLetter,
 }
 
@@ -37,7 +40,7 @@ impl Policy {
 
 impl PolicyBuilder {
     /// Sets what happens to a message that has [expired](crate::Delivery::expires_at), for example while it waited for
-    /// a retry. By default, the handler runs, and that is reported.
+    /// a retry. By default, it is dead-lettered.
     pub const fn on_expired(mut self, on_expired: OnExpired) -> Self {
         self.0.on_expired = Some(on_expired);
         self

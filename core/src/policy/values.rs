@@ -54,7 +54,7 @@ values! {
     only_process: bool = false;
     on_unknown: OnUnknown = OnUnknown::RunAgain;
     on_late: OnLate = OnLate::Run;
-    on_expired: OnExpired = OnExpired::Run;
+    on_expired: OnExpired = OnExpired::DeadLetter;
 }
 
 impl Policy {

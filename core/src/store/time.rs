@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::clock::{Clock, Timestamp};
 
 /// Returns the time at which this crate was built. Any earlier wall-clock time must be wrong.
-fn build_date() -> Timestamp {
+pub(super) fn build_date() -> Timestamp {
     let seconds = env!("EINMAL_BUILD_DATE").parse().unwrap_or(0u64);
     Timestamp::from_micros(seconds.saturating_mul(1_000_000))
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::dates::Dates;
 use super::time::{StoreTime, plausible_wall_time};
 use crate::claim::Record;
 use crate::clock::Timestamp;
@@ -34,11 +35,12 @@ pub(crate) struct Timeline {
     time: StoreTime,
     gaps: Vec<Gap>,
     counts_downtime: bool,
+    pub(crate) dates: Dates,
 }
 
 impl Timeline {
-    pub(crate) const fn new(time: StoreTime, gaps: Vec<Gap>, counts_downtime: bool) -> Self {
-        Self { time, gaps, counts_downtime }
+    pub(crate) fn new(time: StoreTime, gaps: Vec<Gap>, counts_downtime: bool) -> Self {
+        Self { dates: Dates::new(time.clone()), time, gaps, counts_downtime }
     }
 
     /// Returns `None` if downtime counts.

@@ -13,7 +13,7 @@
 //! - After an outage, `order_by_key()` would retry each row in a call of its own. So each partition runs in order, and
 //!   its backlog stays in Kafka. A change that keeps failing blocks its partition for a day, and is then dead-lettered.
 //! - **On a compacted topic, set `min.compaction.lag.ms` above your longest lag.** Compaction leaves only the tombstone
-//!   of a deletion, and the format skips tombstones.
+//!   of a deletion, which becomes a dead letter that you must resolve by hand.
 //!
 //! If the API can still apply a call after our timeout, send it the version too, and let it compare. If the table has
 //! large values, give it `REPLICA IDENTITY FULL`, or Debezium sends placeholders for those that are unchanged.

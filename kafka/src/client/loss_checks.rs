@@ -38,7 +38,7 @@ pub(crate) fn deletion(topic: &str, settings: Settings<'_>, has_dead_letters: bo
     if policy.contains("compact") && !has_dead_letters {
         warn(
             "is compacted, so a consumer that lags gets only the newest message of each key. With the format \
-             `Debezium` it loses deletions, because only their tombstones remain, which are skipped",
+             `Debezium`, a deletion of which only the tombstone remains becomes a dead letter",
             "set cleanup.policy=delete if every message must be handled, or min.compaction.lag.ms above the longest lag",
         );
     }

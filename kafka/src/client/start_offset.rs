@@ -82,6 +82,7 @@ impl ConsumerState {
         if let Ok(Some((offset, metadata))) = &result {
             self.observe_position(tp, *offset, metadata);
         }
+        let offset = result.as_ref().ok().and_then(|found| Some(found.as_ref()?.0));
         let result = result.map(|found| found.map(|(_, metadata)| metadata));
         if let Some(partition) = self.ledger.live(tp, epoch) {
             let cluster = self.topic_ids.cluster.as_deref();
@@ -90,6 +91,7 @@ impl ConsumerState {
                 Ok(None) => self.lost_offsets.observe_no_offset(&tp.topic, cluster),
                 Err(()) => {}
             }
+            partition.set_start_offset(offset);
             partition.start =
                 result.map_or(StartCheck::Unchecked { retry_at: now() + RETRY_AFTER }, StartCheck::Found);
         }

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::tombstone_after_gap;
 use einmal::Delivery;
 use einmal::worker::Incoming;
 use einmal::worker::quota::Amount;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::client::commit::OffsetCommit;
 use crate::offsets::lag::{Lag, LagSample};
 use crate::offsets::offloaded::Offloaded;
+use crate::offsets::tombstones::Predecessor;
 use crate::offsets::{NextOffset, OffsetTracker, Received};
 use crate::source::{AckSender, DeliveryRef, DispatchRound, Epoch, KafkaAck, TopicPartition};
 
@@ -62,6 +64,7 @@ pub(crate) struct Partition {
     round: Arc<DispatchRound>,
     stage: Stage,
     tracker: OffsetTracker,
+    predecessor: Predecessor,
     /// The received and unsettled messages that are not offloaded, retained for redelivery.
     held: BTreeMap<i64, Delivery>,
     /// The part of `held` that is dispatched, and whose ack still exists.
@@ -129,6 +132,7 @@ impl Partition {
             round: DispatchRound::new(acks),
             stage: Stage::Open,
             tracker: OffsetTracker::default(),
+            predecessor: Predecessor::default(),
             held: BTreeMap::new(),
             in_flight: Amount::default(),
             waiting: VecDeque::new(),
@@ -155,15 +159,30 @@ impl Partition {
         }
         self.record_deleted(self.position..offset);
         self.position = offset.saturating_add(1);
+        let expected = (!self.is_new()).then(|| self.tracker.end());
         if self.tracker.received(offset) == Received::Backwards {
             self.next_seek_at = now + SEEK_INTERVAL;
+            let delivery = self.with_gap_mark(offset, delivery);
             self.offloaded.receive(offset, delivery);
             return Ok(());
+        }
+        if self.predecessor.receive(&delivery, offset, expected) {
+            self.tracker.mark_after_gap(offset);
         }
         self.waiting.push_back((offset, now));
         self.waiting_bytes += delivery.size();
         self.held.insert(offset, delivery);
         Ok(())
+    }
+
+    /// Records the group's committed offset at the start of the epoch.
+    pub(crate) const fn set_start_offset(&mut self, committed: Option<i64>) {
+        self.predecessor.committed = committed;
+    }
+
+    fn with_gap_mark(&self, offset: i64, delivery: Delivery) -> Delivery {
+        let is_after_gap = self.tracker.is_after_gap(offset) || self.predecessor.starts_with_gap(offset);
+        if is_after_gap { tombstone_after_gap(delivery) } else { delivery }
     }
 
     /// Records that the log has none of `offsets`. If the worker waits for one, it drops the ack, which starts a recall.
@@ -177,7 +196,7 @@ impl Partition {
 
     /// Records that the worker has dropped the content of a delivery.
     pub(crate) fn offload(&mut self, offset: i64) {
-        let content = self.held.remove(&offset);
+        let content = self.held.remove(&offset).map(|delivery| self.with_gap_mark(offset, delivery));
         if let Some(delivery) = &content {
             self.in_flight = self.in_flight - Amount::of_one(delivery.size());
         }
@@ -274,7 +293,7 @@ impl Partition {
             return None;
         }
         let (offset, _) = self.waiting.pop_front()?;
-        let delivery = self.held.get(&offset)?.clone();
+        let delivery = self.with_gap_mark(offset, self.held.get(&offset)?.clone());
         let size = delivery.size();
         self.waiting_bytes = self.waiting_bytes.saturating_sub(size);
         self.add_in_flight(size, now);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use einmal::format::JsonArray;
 use einmal::operator::{Filter, Operator};
-use einmal::{Clock, Context, Failure, OnExpired, Policy, SystemClock, Timestamp};
+use einmal::{Clock, Context, Failure, OnExpired, Policy, PolicyBuilder, SystemClock, Timestamp};
 use einmal_app::{Mqtt, Service, handler, store};
 use einmal_tests::running::until;
 
@@ -34,8 +34,8 @@ impl Clock for Ahead {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_that_expire_between_a_failure_and_a_restart_run_only_without_the_setting() {
-    for (on_expired, expected) in [(OnExpired::DeadLetter, "2"), (OnExpired::default(), "012")] {
+async fn commands_that_expire_between_a_failure_and_a_restart_run_only_on_request() {
+    for (on_expired, expected) in [(None, "2"), (Some(OnExpired::Run), "012")] {
         let Some(server) = server("") else { return };
         let folder = tempfile::tempdir().unwrap();
         let seen = Arc::new(Mutex::new(BTreeMap::new()));
@@ -49,7 +49,8 @@ async fn commands_that_expire_between_a_failure_and_a_restart_run_only_without_t
             };
             let commands =
                 Mqtt::new(server.address()).subscribe("valves/#", "gateway").format(JsonArray).id_at("/id");
-            let policy = Policy::builder().on_expired(on_expired).build().unwrap();
+            let policy =
+                on_expired.into_iter().fold(Policy::builder(), PolicyBuilder::on_expired).build().unwrap();
             Service::builder(store)
                 .clock(Arc::new(Ahead(ahead)))
                 .consume(commands.policy(policy), handler(handle))

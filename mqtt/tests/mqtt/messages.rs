@@ -2,6 +2,7 @@
 
 use std::future::ready;
 
+use einmal::jobs::DeadJob;
 use einmal::{Context, Failure, Identify, MemoryStore, MissingIdPolicy, SledConfig, SledStore};
 use einmal_mqtt::MqttWorker;
 use einmal_test_support::logs::Logs;
@@ -99,6 +100,32 @@ async fn one_mebibyte_is_handled_and_more_is_dead_lettered_without_reconnecting(
     let errors: Vec<_> = dead.iter().filter_map(|job| job.history.last_error.as_ref()).collect();
     assert_eq!(errors.iter().filter(|error| error.contains("`max_payload`")).count(), 2, "{dead:?}");
     assert_eq!(connections(&server), 1);
+}
+
+#[tokio::test]
+async fn dead_letter_keeps_up_to_16_mebibytes_unless_the_store_is_too_small() {
+    const MIB: usize = 1 << 20;
+    for (max_bytes, sent, retained) in [
+        (1 << 30, [2 * MIB, 17 * MIB, 16 * MIB], [0, 2 * MIB, 16 * MIB]),
+        (20 << 20, [2 * MIB, 11 * MIB, 16 * MIB], [0, 0, 2 * MIB]),
+    ] {
+        let Some(server) = server("") else { return };
+        let directory = tempfile::tempdir().unwrap();
+        let store = SledConfig::builder(directory.path()).max_bytes(max_bytes).build().unwrap();
+        let store = SledStore::open(store).await.unwrap();
+        let handled = Handled::default();
+        let gateway = start(config(server.address()), store, handled.handler()).await;
+        for size in sent {
+            server.publish("sensors/a", ["x".repeat(size)], &[]).unwrap();
+        }
+        send(&server, 0..1);
+        handled.assert_becomes(&gateway, [0]).await;
+        let dead = gateway.worker().jobs().dead_letters(9).await.unwrap();
+        let size = |job: &DeadJob| job.delivery.as_ref().unwrap().payload().map_or(0, bytes::Bytes::len);
+        let mut sizes: Vec<_> = dead.iter().map(size).collect();
+        sizes.sort_unstable();
+        assert_eq!((sizes, connections(&server)), (retained.to_vec(), 1));
+    }
 }
 
 #[tokio::test]

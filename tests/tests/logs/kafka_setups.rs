@@ -15,7 +15,7 @@ use crate::capture::capture_logs;
 
 const RETENTION: Duration = Duration::from_secs(8 * 86_400);
 const COMPACTED: &str = "is compacted, so a consumer that lags gets only the newest message of each key. With the format \
-    `Debezium` it loses deletions";
+    `Debezium`, a deletion of which only the tombstone remains";
 
 /// Asserts that the check finds exactly the `expected` problems, and that a worker logs each in the same words.
 async fn assert_agree(

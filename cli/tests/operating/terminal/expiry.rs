@@ -264,3 +264,23 @@ async fn id_that_runs_again_after_it_was_listed_is_retained() {
     complete(&store, 0..1, || None).await;
     assert!(!is_removed().await);
 }
+
+#[test]
+fn expired_message_is_redriven_only_with_its_flag() {
+    let mut worker = TestWorker::empty();
+    worker.fix();
+    worker.start();
+    let expired = einmal::Delivery::new(einmal::Position::in_log("orders", 0, 0), Some("open".into()))
+        .with_headers(vec![("message-id".into(), Some("valve".into()))])
+        .with_expires_at(Some(einmal::Timestamp::MIN));
+    let handle = worker.running.as_mut().unwrap().0.push(expired);
+    worker.runtime.block_on(handle.wait());
+    let shown = worker.expect_exit(1, "redrive --yes");
+    assert!(
+        shown.contains("1 will be skipped: the message has expired, and runs only with --include-expired"),
+        "{shown}"
+    );
+    assert_eq!(worker.effects(), [""; 0]);
+    worker.expect_exit(0, "redrive --yes --include-expired");
+    assert_eq!(worker.effects(), ["valve"]);
+}

@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Transition};
-use crate::clock::Clock;
+use crate::clock::{Clock, Timestamp};
 use crate::error::StoreErrorKind;
 use crate::flow::admission::control::Admission;
 use crate::flow::execution::batch::BatchRole;
@@ -107,6 +107,8 @@ pub(crate) struct Lease {
     pub(in crate::flow) precedes_handover: bool,
     /// See [`Context::is_rebuilding`].
     pub(in crate::flow) is_rebuilding: bool,
+    /// The time before which a Celery task does not run, and from which its deadline counts.
+    pub(in crate::flow) eta: Option<Timestamp>,
     /// Whether the handler has failed only after a long time, as in a timeout.
     pub(in crate::flow) has_failed_slowly: bool,
     /// Why the handler has rejected the message, even if that counts as an ordinary failure.
@@ -165,6 +167,7 @@ impl Lease {
             holds_key: false,
             precedes_handover: false,
             is_rebuilding: false,
+            eta: None,
             has_failed_slowly: false,
             rejection: OnceLock::new(),
         }

@@ -109,7 +109,12 @@ async fn dispose_without_key(flow: &Flow, message: &Message) -> Disposition {
         Some(no_id) if flow.identifier.is_skipped_tombstone(no_id) => {
             return Disposition::Settle(Settled::Passed { result: None });
         }
-        Some(NoId::Tombstone) => DeadLetterReason::Tombstone,
+        Some(NoId::Tombstone) => {
+            if let Some(problem) = message.delivery.decode_error() {
+                tracing::warn!(position = %message.delivery.position(), "{problem}");
+            }
+            DeadLetterReason::Tombstone
+        }
         Some(no_id) => {
             tracing::warn!(position = %message.delivery.position(), problem = %no_id, "the message has no usable ID");
             if flow.identifier.identify.missing() == MissingIdPolicy::Fail {

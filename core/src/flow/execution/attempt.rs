@@ -6,7 +6,7 @@ use tracing::Instrument;
 
 use super::batch::BatchRole;
 use super::start::StartGate;
-use super::{expiry, late_messages, recover, replay};
+use super::{early_messages, expiry, late_messages, recover, replay};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
@@ -111,6 +111,10 @@ pub(in crate::flow) async fn attempt(
     if expiry::must_dead_letter(flow, lease, delivery) {
         lease.permit = None;
         return Err(expiry::failure());
+    }
+    if let Some(delay) = early_messages::delay(flow, lease, delivery) {
+        lease.permit = None;
+        return Err(AttemptError::Postponed(delay));
     }
     match late_messages::check_before_run(flow, lease, delivery) {
         Some(OnLate::DeadLetter) => {

@@ -177,10 +177,12 @@ pub(crate) async fn run(
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
     for member in &mut members {
         let delivery = &member.message.delivery;
-        let is_expired =
-            member.claimed.as_ref().is_ok_and(|lease| expiry::must_dead_letter(flow, lease, delivery));
+        let is_untimely = member.claimed.as_ref().is_ok_and(|lease| {
+            expiry::must_dead_letter(flow, lease, delivery)
+                || super::early_messages::delay(flow, lease, delivery).is_some()
+        });
         if can_join_batch(member.claimed)
-            && (is_expired || crate::flow::admission::decode::refusal(delivery).is_some())
+            && (is_untimely || crate::flow::admission::decode::refusal(delivery).is_some())
         {
             member.set_role(BatchRole::Single);
         }

@@ -205,6 +205,9 @@ pub(in crate::flow) async fn publish_unclaimed(
     if reason == DeadLetterReason::Conflict {
         dead_letter.last_error = crate::flow::claim::unclaimed::conflict_advice(flow).map(str::to_owned);
     }
+    if reason == DeadLetterReason::Tombstone {
+        dead_letter.last_error = message.delivery.decode_error().map(str::to_owned);
+    }
     let route = flow.dead_letters.routes.select(message.queued());
     match publish(flow, route, dead_letter.naming(message.dedup_key().cloned())).await {
         Ok(()) => Disposition::Settle(Settled::DeadLettered { reason, ran: false }),

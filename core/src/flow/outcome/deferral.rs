@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::retries::plan;
 use crate::claim::{Claim, Failing};
-use crate::clock::{Clock, jittered};
+use crate::clock::{Clock, Timestamp, jittered};
 use crate::error::ErrorChain;
 use crate::flow::execution::attempt::retry_error;
 use crate::flow::{AttemptError, Flow, Lease};
@@ -58,8 +58,9 @@ impl Outage {
 }
 
 /// Returns the time since the first claim. A job's record is created when it is enqueued, so its delay is left out.
+/// So is the time before a Celery task's `eta`.
 pub(in crate::flow) fn age(clock: &dyn Clock, lease: &Lease) -> Duration {
-    age_of_claim(clock, lease.timeline(), lease.held.queued.as_deref(), lease.claim())
+    age_of_claim(clock, lease.timeline(), lease.held.queued.as_deref(), lease.claim(), lease.eta)
 }
 
 /// Like [`age`], for a claim that has no lease yet.
@@ -68,9 +69,11 @@ pub(in crate::flow) fn age_of_claim(
     timeline: Option<&Timeline>,
     entry: Option<&QueuedEntry>,
     claim: &Claim,
+    eta: Option<Timestamp>,
 ) -> Duration {
     let age = timeline
         .map_or_else(|| clock.wall().since(claim.first_at), |timeline| timeline.age_of(claim.first_at));
+    let age = eta.map_or(age, |eta| age.min(clock.wall().since(eta)));
     entry.map_or(age, |entry| age.min(entry.counted_age()))
 }
 
@@ -89,7 +92,7 @@ pub(in crate::flow) fn unavailable(
     let is_declined = is_local && declinable(lease).is_some();
     let are_tries_counted = entry.is_some() && plan::is_durable(flow, entry) && !is_declined;
     let has_ended = match are_tries_counted {
-        true => plan::is_last_try(flow, entry, claim),
+        true => plan::is_last_try(flow, entry, claim, lease.eta),
         false => age >= flow.policy.max_age(),
     };
     let has_limit = is_local || !plan::limits(flow, entry).outlasts_outages;

@@ -1,16 +1,15 @@
-//! Detects Celery tasks that arrive before their `eta`. Celery publishes them at once, and expects its worker to wait.
+//! Reads the `eta` of Celery tasks. Celery publishes them immediately, and expects its worker to wait.
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::clock::Clock;
+use crate::clock::Timestamp;
 use crate::message::delivery::Delivery;
 
-/// Returns the time until the `eta` of a Celery task, if that is at least a second.
-pub(crate) fn time_until_eta(delivery: &Delivery, clock: &dyn Clock) -> Option<Duration> {
+/// Returns the time before which `delivery` must not run, if it is a Celery task that has one.
+pub(crate) fn eta(delivery: &Delivery) -> Option<Timestamp> {
     let eta = delivery.header("eta").flatten().next()?;
     delivery.header("task").next()??;
-    let now = Duration::from_micros(clock.wall().as_micros());
-    since_epoch(str::from_utf8(eta).ok()?)?.checked_sub(now).filter(|left| left.as_secs() > 0)
+    Some(Timestamp::MIN.after(since_epoch(str::from_utf8(eta).ok()?)?))
 }
 
 /// Parses the output of Python's `isoformat`. Celery reads a time without an offset as UTC.

@@ -25,6 +25,9 @@ use crate::message::delivery::Delivery;
 use crate::message::payload;
 
 const ALTERNATIVE: &str = "use `.format(KafkaConnect)` with an ID source that is unique for each change";
+const LOST_DELETION: &str = "this tombstone follows a gap in the offsets, so compaction may have removed Debezium's \
+    delete event: if the source no longer has the row with this key, delete it from your copy, and then archive this \
+    dead letter";
 
 /// The format of Debezium's PostgreSQL connector with the JSON converter. Other connectors' changes are dead-lettered.
 ///
@@ -32,8 +35,10 @@ const ALTERNATIVE: &str = "use `.format(KafkaConnect)` with an ID source that is
 /// [`KafkaConnect`](super::KafkaConnect). The event type is `op`. Tombstones, heartbeats and transaction markers are
 /// skipped. For a record of the outbox router, the handler gets the outbox row's payload, and the ID is the header `id`.
 ///
-/// **A compacted topic can lose deletions**, because only the tombstone of a delete remains. Set the topic's
-/// `min.compaction.lag.ms` above your consumer's longest lag.
+/// Compaction leaves only the tombstone of a delete. So Einmal's Kafka consumer dead-letters a tombstone that follows a
+/// gap in the offsets, unless it has just read that row's delete event, or the policy is
+/// [`PassOver`](crate::Tombstones::PassOver). To avoid such dead letters, set the topic's `min.compaction.lag.ms` above
+/// your consumer's longest lag.
 ///
 /// A change is identified by its table, LSN, operation and row, so it is a duplicate when a restarted connector resends
 /// it. There are two exceptions:
@@ -63,7 +68,11 @@ impl Format for Debezium {
         let Some(value) = delivery.json().filter(|json| !json.is_empty()).and_then(Unwrapped::new) else {
             // A table's tombstone only repeats the delete before it. A resent tombstone has no ID, so it would delete
             // a row that was created again.
-            return Ok(if is_outbox { Decoded::One(Event::tombstone()) } else { Decoded::Skip });
+            return match (is_outbox, delivery.marks().is_tombstone_after_gap) {
+                (true, _) => Ok(Decoded::One(Event::tombstone())),
+                (false, true) => Err(Undecoded::Unreadable(LOST_DELETION.to_owned())),
+                (false, false) => Ok(Decoded::Skip),
+            };
         };
         match read_object::<Change<'_>>(&value.payload)
             .filter(|change| change.source.connector == "postgresql")
@@ -74,6 +83,14 @@ impl Format for Debezium {
             None => Err(Undecoded::Unreadable(refusal(&value.payload))),
         }
     }
+}
+
+/// For adapters: returns whether `delivery` is Debezium's event for a deleted row.
+#[must_use]
+pub fn is_debezium_deletion(delivery: &Delivery) -> bool {
+    let value = delivery.json().and_then(Unwrapped::new);
+    value
+        .is_some_and(|value| read_object::<Change<'_>>(&value.payload).is_some_and(|change| change.op == "d"))
 }
 
 type Members<'a> = BTreeMap<String, &'a RawValue>;

@@ -8,7 +8,6 @@ use crate::clock::Clock;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::message::format::Decoder;
-use crate::message::format::celery;
 use crate::message::format::hint::hint;
 use crate::message::id::{DedupKey, Scope};
 use crate::message::identify::{IdSource, Identify, MissingIdPolicy, NoId, NotNow, Tombstones};
@@ -74,6 +73,9 @@ impl Identifier {
             return Ok(Err(NoId::Skipped));
         }
         if let Some(problem) = delivery.decode_error() {
+            if delivery.marks().is_tombstone_after_gap {
+                return Ok(Err(NoId::Tombstone));
+            }
             return Ok(Err(NoId::Unreadable {
                 looked_in: self.identify.format_sources(),
                 problem: problem.to_owned(),
@@ -85,7 +87,6 @@ impl Identifier {
             Tombstones::Run | Tombstones::RunWithId => self.identify.missing(),
             Tombstones::PassOver | Tombstones::DeadLetter => return Ok(Err(NoId::Tombstone)),
         };
-        self.warn_of_early_task(delivery);
         let found = self.identify.find(delivery, missing).await?;
         let with_advice = |no_id: NoId| {
             let choices = self.identify.id_choices.unwrap_or(CHOICES);
@@ -159,18 +160,6 @@ impl Identifier {
         let now = self.clock.monotonic().as_secs();
         let next = |from| (now >= from).then_some(now + 60);
         self.next_warning_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
-    }
-
-    fn warn_of_early_task(&self, delivery: &Delivery) {
-        if let Some(left) = celery::time_until_eta(delivery, &*self.clock).filter(|_| self.may_warn()) {
-            tracing::warn!(
-                scope = %self.scope,
-                position = %delivery.position(),
-                "a Celery task is handled {} s before its `eta`, because Einmal does not wait for it. Send the task \
-                 when it is due, or let its handler enqueue a delayed job",
-                left.as_secs()
-            );
-        }
     }
 
     /// Warns only once, because the setting is right if each event has something unique.

@@ -54,7 +54,7 @@ pub enum NoId {
         /// The payload's actual format, or the parse error and its location.
         problem: String,
     },
-    /// The message is a tombstone, and the [tombstone policy](crate::Tombstones) does not run tombstones.
+    /// The message is a tombstone, and the [tombstone policy](crate::Tombstones) or the format does not run it.
     #[error("the message is a tombstone")]
     Tombstone,
     /// The consumer's [format](crate::format) has found no event in the message.

@@ -11,6 +11,7 @@ use super::identify::{Found, identify, unavailable, with_field_order};
 use super::log::LogEntry;
 use super::split::Split;
 use crate::claim::{Fence, Phase, Record};
+use crate::clock::Timestamp;
 use crate::dead_letter::operation_id;
 use crate::error::StoreError;
 use crate::flow::Flow;
@@ -24,7 +25,7 @@ use crate::operator::markers::{Marker, REDRIVEN_WITH_ID};
 use crate::operator::{
     DeadLetterInfo, DeadLetterKind, Operator, OperatorError, Result, Selection, Task, join_calls,
 };
-use crate::outcome::{FailReason, Failed};
+use crate::outcome::{EXPIRED, FailReason, Failed};
 use crate::queue_format::split::load;
 use crate::queue_format::{StoredDeadLetter, redrive_key, with_ordering_key};
 use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName};
@@ -48,6 +49,8 @@ pub struct Preview {
     /// Dead letters that would stay, because they were already redriven or delivered again, and their key is open or
     /// has failed again.
     pub refused: u64,
+    /// Dead letters that would stay, because their message has expired. See [`RedriveOptions::include_expired`].
+    pub expired: u64,
     /// Dead letters from the broker or another program. Their worker determines their IDs, and runs them unless they
     /// are completed.
     pub foreign: u64,
@@ -97,6 +100,11 @@ pub(super) fn decide_operation(key: &DedupKey, id: Option<&str>, record: &Record
     }
 }
 
+/// Returns whether a dead letter's message has expired. Its `error` counts too, because a worker's date can differ.
+pub(super) fn has_expired(delivery: &Delivery, error: Option<&str>, now: Timestamp) -> bool {
+    delivery.expires_at().is_some_and(|at| at <= now || error.is_some_and(|error| error.contains(EXPIRED)))
+}
+
 /// Where the key for a redrive comes from.
 enum KeySource {
     /// It is the key of the operation that failed.
@@ -120,6 +128,8 @@ pub(super) struct Candidate {
     pub(super) split: Option<Split>,
     /// The reason and error of the earlier failure.
     cause: String,
+    /// Whether the message has expired, and the operator has not included such messages.
+    pub(super) is_excluded: bool,
     /// The message's fingerprints, if they were needed. The first is stored with its key.
     fingerprints: Vec<Fingerprint>,
 }
@@ -130,6 +140,7 @@ pub(super) struct Candidates<'a> {
     queue: QueueName,
     rows: NumberedRows,
     as_id: Option<MessageId>,
+    include_expired: bool,
     /// Available only in a worker.
     flow: Option<&'a Flow>,
 }
@@ -144,7 +155,7 @@ impl<'a> Candidates<'a> {
     ) -> Self {
         let rows = operator.rows_by_number(queue, numbers);
         let as_id = options.as_id.clone();
-        Self { operator, queue: queue.clone(), rows, as_id, flow }
+        Self { operator, queue: queue.clone(), rows, as_id, include_expired: options.include_expired, flow }
     }
 
     /// Returns a reader for just the dead letter `number`.
@@ -160,7 +171,7 @@ impl<'a> Candidates<'a> {
             return Ok(None);
         };
         load(&self.operator.store, self.queue.as_str(), &mut stored.delivery).await?;
-        Candidate::new(self.operator, &row, stored, self.as_id.clone(), self.flow).await
+        Candidate::new(self.operator, &row, stored, self.as_id.clone(), self.include_expired, self.flow).await
     }
 }
 
@@ -171,6 +182,7 @@ impl Candidate {
         row: &Listed,
         mut stored: StoredDeadLetter,
         as_id: Option<MessageId>,
+        include_expired: bool,
         flow: Option<&Flow>,
     ) -> Result<Option<Self>, StoreError> {
         let Some(own) = stored.key() else { return Ok(None) };
@@ -193,8 +205,15 @@ impl Candidate {
             }
         };
         let error = row.history.last_error.as_deref();
-        let cause = error.map_or_else(|| reason.clone(), |error| format!("{reason}: {error}"));
-        let whole = Self { key, key_source, stored, split: None, cause, fingerprints: Vec::new() };
+        let mut cause = error.map_or_else(|| reason.clone(), |error| format!("{reason}: {error}"));
+        let is_expired = has_expired(&stored.delivery, error, operator.now());
+        if is_expired && include_expired && !cause.contains(EXPIRED) {
+            // A worker runs an expired message only if its cause says that the operator knew.
+            cause = format!("{cause}; {EXPIRED}");
+        }
+        let is_excluded = is_expired && !include_expired;
+        let whole =
+            Self { key, key_source, stored, split: None, cause, is_excluded, fingerprints: Vec::new() };
         let Some(flow) = flow else { return Ok(Some(whole)) };
         let found = operator.call(identify(flow, &whole.stored, &reason, error)).await?;
         Ok(Some(match found {
@@ -209,6 +228,7 @@ impl Candidate {
                         stored,
                         split: None,
                         cause,
+                        is_excluded,
                         fingerprints: Vec::new(),
                     }
                     .with_identity(found)
@@ -426,6 +446,10 @@ impl Operator {
                 let mut parked = Vec::new();
                 for (dead_letter, record) in batch.iter().zip(records) {
                     let decision = dead_letter.decide_among_others(self, record.as_ref()).await?;
+                    if matches!(decision, RedriveDecision::Run(_)) && dead_letter.is_excluded {
+                        preview.expired += 1;
+                        continue;
+                    }
                     if matches!(decision, RedriveDecision::Run(_)) && record.as_ref().is_some_and(is_parked) {
                         parked.push(self.has_unknown_effect(&dead_letter.key));
                     }

@@ -346,6 +346,7 @@ impl Execution<'_> {
                 .await?;
             for ((index, mut dead_letter), record) in batch.into_iter().zip(records) {
                 match dead_letter.examine(self.operator, Some(self.flow), record.as_ref()).await? {
+                    RedriveDecision::Run(_) if dead_letter.is_excluded => self.progress.refused += 1,
                     RedriveDecision::Run(failed_in) => {
                         self.next_at += run_interval;
                         self.progress.open.push(index);

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::candidate::{RedriveDecision, decide_operation};
+use super::candidate::{RedriveDecision, decide_operation, has_expired};
 use crate::claim::{Phase, Record};
 use crate::dead_letter::operation_id;
 use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection};
@@ -42,6 +42,8 @@ pub enum Redrivability {
     /// Its ID has been completed since, with content that is not known to be the same. A redrive removes it only if its
     /// worker finds a match. To run it, [assign an ID](super::RedriveOptions::as_id).
     IdReused,
+    /// Its message has expired, so it runs only if you [include it](super::RedriveOptions::include_expired).
+    Expired,
 }
 
 impl Redrivability {
@@ -68,6 +70,10 @@ impl Redrivability {
             Self::IdReused => {
                 "This message's ID has been completed since, possibly by a different message. A redrive compares \
                  their content, and removes this dead letter only if it is a duplicate. To run it, assign a new ID."
+            }
+            Self::Expired => {
+                "This message has expired, so a redrive skips it unless you include expired messages \
+                 (`--include-expired`)."
             }
             Self::Archived => "This dead letter is in the archive. Restore it to redrive it.",
             Self::Unreadable => "This dead letter can't be decoded, so it can only be archived.",
@@ -130,6 +136,12 @@ impl Operator {
     /// When the store fails.
     pub async fn redrivability(&self, dead_letter: &DeadLetterInfo) -> Result<Redrivability> {
         let record = self.records(dead_letter.key.iter().collect()).await?.pop().flatten();
-        Ok(Redrivability::new(dead_letter, record.as_ref()))
+        let is_expired = |delivery| has_expired(delivery, dead_letter.error.as_deref(), self.now());
+        Ok(match Redrivability::new(dead_letter, record.as_ref()) {
+            Redrivability::Ready if dead_letter.delivery.as_ref().is_some_and(is_expired) => {
+                Redrivability::Expired
+            }
+            state => state,
+        })
     }
 }

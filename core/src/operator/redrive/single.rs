@@ -27,12 +27,15 @@ impl Operator {
     where
         F: Future<Output = Result<Vec<AcceptAnswer>, StoreError>>,
     {
-        let Some(mut candidate) = Candidate::new(self, row, stored, as_id, None).await? else {
+        let Some(mut candidate) =
+            Candidate::new(self, row, stored, as_id, /* include_expired */ false, None).await?
+        else {
             return Ok(false);
         };
         let record = self.call(self.store.get(&candidate.key)).await?;
         let decision = candidate.examine(self, flow, record.as_ref()).await?;
-        if matches!(decision, RedriveDecision::IdReused | RedriveDecision::Refused) {
+        let is_excluded = matches!(decision, RedriveDecision::Run(_)) && candidate.is_excluded;
+        if is_excluded || matches!(decision, RedriveDecision::IdReused | RedriveDecision::Refused) {
             return Ok(false);
         }
         let error =

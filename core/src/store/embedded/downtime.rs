@@ -67,6 +67,7 @@ impl Downtime {
     /// Call this for every batch. A batch that can't be written ends the use of the store.
     pub(super) fn stage(&self, batch: &mut Batch, now: Timestamp) -> Result<(), StoreError> {
         self.written_at.store(now.as_micros(), Ordering::Relaxed);
+        self.timeline.dates.observe();
         if let Some(gaps) = self.unwritten_gaps() {
             batch.insert(GAPS_KEY.to_vec(), Some(encoding::encode(&gaps)?));
             self.has_written_gaps.store(true, Ordering::Relaxed);

@@ -81,6 +81,7 @@ pub(in crate::flow) async fn many(flow: &Flow, mut leases: Vec<Lease>, purpose: 
         let mut lease = Lease::new(&flow.leases, claim, position, None, None, Mode::Enforce, sent_at);
         lease.enable_steps(old.held.journal.fingerprint());
         lease.is_rebuilding = old.is_rebuilding;
+        lease.eta = old.eta;
         lease.shared_outcome = old.shared_outcome.take();
         lease.admission = std::mem::take(&mut old.admission);
         Ok(lease)

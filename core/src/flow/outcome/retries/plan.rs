@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use super::resolve::RetryLimits;
 use crate::claim::{Claim, Failing, Rules};
-use crate::clock::jittered;
+use crate::clock::{Timestamp, jittered};
 use crate::error::ErrorChain;
 use crate::flow::outcome::deferral;
 use crate::flow::{AttemptError, Flow, Lease, Message};
+use crate::message::format::celery;
 use crate::policy::Backoff;
 use crate::queue_format::history;
 use crate::store::queue::{History, UNTIL_OUTCOME};
@@ -62,14 +63,19 @@ pub(in crate::flow) fn set_failure_rules(flow: &Flow, message: &Message, claim: 
     claim.rules.max_delay = flow.policy.rules().max_delay;
     // An outage may have used up the deadline and the tries, and the first error after it must not be the last.
     let has_failed_enough = claim.counters.failures >= MIN_TRIES - 1 || !limits(flow, entry).outlasts_outages;
-    if has_failed_enough && is_last_try(flow, entry, claim) {
+    if has_failed_enough && is_last_try(flow, entry, claim, celery::eta(&message.delivery)) {
         claim.rules.max_failures = claim.counters.failures.saturating_add(1);
     }
 }
 
 /// Returns whether the message has reached its deadline, and is in at least its fifth try.
-pub(in crate::flow) fn is_last_try(flow: &Flow, entry: Option<&QueuedEntry>, claim: &Claim) -> bool {
-    let age = || deferral::age_of_claim(&*flow.clock, flow.client.store.timeline(), entry, claim);
+pub(in crate::flow) fn is_last_try(
+    flow: &Flow,
+    entry: Option<&QueuedEntry>,
+    claim: &Claim,
+    eta: Option<Timestamp>,
+) -> bool {
+    let age = || deferral::age_of_claim(&*flow.clock, flow.client.store.timeline(), entry, claim, eta);
     failed_tries(entry, claim) >= MIN_TRIES - 1 && age() >= limits(flow, entry).deadline
 }
 

@@ -22,16 +22,22 @@ const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS public.stock (
         status text NOT NULL CONSTRAINT known_status CHECK (status = 'new'),
         level integer CONSTRAINT in_stock CHECK (level >= 0),
         owner text CONSTRAINT one_owner UNIQUE);
+    CREATE TABLE IF NOT EXISTS public.tags (name text PRIMARY KEY);
+    CREATE SEQUENCE IF NOT EXISTS public.used_up MAXVALUE 2;
+    SELECT setval('public.used_up', 2);
     INSERT INTO public.stock VALUES (1, 'new', 0, 'ada@example.com') ON CONFLICT DO NOTHING";
 
-const REJECTED: [(&str, &str); 4] = [
+const REJECTED: [(&str, &str); 5] = [
+    ("54000", "INSERT INTO public.tags SELECT string_agg(md5(n::text), '') FROM generate_series(1, 150) n"),
     ("22P02", BAD_VALUE),
     ("23502", "INSERT INTO public.stock VALUES (2, NULL, 0, 'ada@example.org')"),
     ("23514", "UPDATE public.stock SET status = 'ada@example.org'"),
     ("23505", "INSERT INTO public.stock VALUES (2, 'new', 0, 'ada@example.com')"),
 ];
 
-const RETRIED: [(&str, &str); 3] = [
+const RETRIED: [(&str, &str); 5] = [
+    ("2200H", "SELECT nextval('public.used_up')"),
+    ("54000", "SELECT array_fill(0, ARRAY[1, 1, 1, 1, 1, 1, 1])"),
     ("23514", "UPDATE public.stock SET level = -1"),
     ("23505", "INSERT INTO public.stock VALUES (1, 'new')"),
     ("42P01", "SELECT FROM missing"),
