@@ -54,6 +54,10 @@ use crate::error::to_failure;
     note = "a handler takes a transaction as `&mut Tx`, and a batch as a `Vec` of extractors"
 )]
 pub trait FromContext<S>: Sized + Send + 'static {
+    /// Whether this is or contains [`Steps`], so that a transactional handler that takes it can be refused.
+    #[doc(hidden)]
+    const __PRIVATE_HAS_STEPS: bool = false;
+
     /// Extracts the value.
     ///
     /// # Errors
@@ -228,7 +232,8 @@ impl<S> FromContext<S> for Sender {
 /// [`einmal::Steps`] has the rules.
 ///
 /// This is also an axum extractor for the routes of an `Api`. Steps can't run in a transaction, so a transactional
-/// handler runs them in its [`prepare`](crate::HandlerFn::prepare) function, and a route before `LazyTx::begin`.
+/// handler runs them in its [`prepare`](crate::HandlerFn::prepare) function, and a route before `LazyTx::begin`. A
+/// handler that takes both `Steps` and a transaction is refused when the service is built.
 ///
 /// ```
 /// use einmal_app::{Json, Steps};
@@ -266,6 +271,8 @@ impl Deref for Steps {
 }
 
 impl<S> FromContext<S> for Steps {
+    const __PRIVATE_HAS_STEPS: bool = true;
+
     fn from_context(context: &Context, _: &S) -> Result<Self, Failure> {
         Ok(context.steps().into())
     }
@@ -281,6 +288,8 @@ macro_rules! tuple {
     ($($name:ident)*) => {
         /// Combines extractors, for example for the elements of a batch.
         impl<S, $($name: FromContext<S>),*> FromContext<S> for ($($name,)*) {
+            const __PRIVATE_HAS_STEPS: bool = $($name::__PRIVATE_HAS_STEPS)||*;
+
             fn from_context(context: &Context, state: &S) -> Result<Self, Failure> {
                 Ok(($($name::from_context(context, state)?,)*))
             }

@@ -218,6 +218,10 @@ impl<S: TransactionalStore, H: TxHandler<S>, M: for<'a> Middleware<'a>> TxHandle
     async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure> {
         self.around(std::slice::from_ref(&context), self.inner.handle(context.clone(), tx)).await
     }
+
+    fn __private_takes_steps(&self) -> bool {
+        self.inner.__private_takes_steps()
+    }
 }
 
 #[async_trait]
@@ -237,6 +241,10 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>, M: for<'a> Middleware<'a>> Bat
 {
     async fn handle(&self, batch: Vec<Context>, tx: &mut S::Tx) -> Result<Answers, Failure> {
         self.around(&batch, self.inner.handle(batch.clone(), tx)).await
+    }
+
+    fn __private_takes_steps(&self) -> bool {
+        self.inner.__private_takes_steps()
     }
 }
 

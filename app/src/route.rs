@@ -344,6 +344,11 @@ impl<S: TransactionalStore, Routes: TxRoutes<S>, Fallback: TxHandler<S>> TxHandl
         let route = self.select(&context)?.and_then(|index| self.routes.get(index));
         route.unwrap_or(&self.fallback).handle(context, tx).await
     }
+
+    fn __private_takes_steps(&self) -> bool {
+        let routes = (0..self.types.len()).filter_map(|index| self.routes.get(index));
+        routes.chain([&self.fallback as &dyn TxHandler<S>]).any(TxHandler::__private_takes_steps)
+    }
 }
 
 /// A list of routes of any kind that can run on `S`.

@@ -116,6 +116,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         target: KeyOrDirectoryArgs,
     },
+    /// Record that a step whose effect is unknown did happen, and let its message continue.
+    CompleteStep(crate::complete_step::CompleteStepArgs),
     /// Mark a message ID as failed, so that its next delivery is dead-lettered without running.
     Fail(DecisionArgs),
     /// End the backoff or expired claim of a message ID, so that its next delivery runs immediately.

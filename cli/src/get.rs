@@ -7,9 +7,9 @@ use std::ffi::OsString;
 
 use anyhow::Result;
 use einmal::__private::{WaitingMessages, entry_of, find_waiting, is_cancelled, reveal_entry};
-use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive, QueueEntry, error_heading};
+use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive, QueueEntry, StepInfo, error_heading};
 use einmal::store::{RecordQuery, State};
-use einmal::{DedupKey, Delivery, MessageId, Scope, StepState, Timestamp};
+use einmal::{DedupKey, Delivery, MessageId, Scope, Timestamp};
 use serde::Serialize;
 
 use crate::args::GlobalArgs;
@@ -352,7 +352,9 @@ async fn print(
         message::print(message)?;
     }
     for step in &history.steps {
-        outln!("  step             {}: {} ({})", sanitize(&step.name), step.label(), local_time(step.at));
+        let at = local_time(step.in_doubt_since.unwrap_or(step.at));
+        let key = if step.key.is_empty() { String::new() } else { format!(", key {}", step.key) };
+        outln!("  step             {}: {} ({at}){key}", sanitize(&step.name), step.label());
     }
     for PastRedrive { id, at, actor, failed_at, cause, .. } in past_redrives {
         let failed_at = failed_at.map(|at| format!("{}, ", local_time(at))).unwrap_or_default();
@@ -376,16 +378,28 @@ async fn print(
         outln!("\nAudit log");
         audit_table(&history.audit).print()?;
     }
-    if let Some(command) = redrive::suggest_command(dedup_key, history) {
-        if history.steps.iter().any(|step| step.state == Some(StepState::Started)) {
-            let [scope, id] = [dedup_key.scope().as_str(), dedup_key.id().as_str()].map(shell_word);
-            errln!(
-                "\nIf the started step had no effect, first allow it to run again:\n  einmal force {scope} {id}"
-            );
-        }
+    let command = redrive::suggest_command(dedup_key, history);
+    // An HTTP request has no dead letter, and waits for the operator all the same.
+    let is_idle_request = dedup_key.scope().as_str().starts_with("http:")
+        && history.stored.is_none()
+        && history.key.as_ref().is_none_or(|key| key.state == State::Released);
+    if command.is_some() || is_idle_request {
+        suggest_for_steps(dedup_key, &history.steps);
+    }
+    if let Some(command) = command {
         errln!("\nTo run it again once the cause is fixed:\n  {command}");
     }
     Ok(())
+}
+
+/// Says how to resolve the steps whose effect is unknown, if there are any.
+fn suggest_for_steps(key: &DedupKey, steps: &[StepInfo]) {
+    let Some(step) = steps.iter().find(|step| step.has_unknown_effect()) else { return };
+    let [scope, id, name] = [key.scope().as_str(), key.id().as_str(), step.name.as_str()].map(shell_word);
+    errln!(
+        "\nIf the step took effect, record its result:\n  einmal complete-step {scope} {id} {name} --result JSON"
+    );
+    errln!("If it had no effect, first allow it to run again:\n  einmal force {scope} {id}");
 }
 
 /// Returns the labelled values of an entry without a record: an outbox message, or a job that has not run yet.

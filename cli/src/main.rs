@@ -15,6 +15,7 @@
 mod args;
 mod change;
 mod collect;
+mod complete_step;
 mod confirm;
 mod credentials;
 mod dead_letters;
@@ -104,6 +105,7 @@ async fn run(global: &GlobalArgs, command: Command) -> Result<Exit> {
         Command::Force { target, retention } => {
             change::decide_key(global, &target.args, Decision::Force(retention)).await
         }
+        Command::CompleteStep(args) => complete_step::run(global, &args).await,
         Command::Fail(args) => change::decide_key(global, &args, Decision::Fail).await,
         Command::Release(args) => change::decide_key(global, &args, Decision::Release).await,
         // Unreachable: `main` runs offline commands itself, because they create their own runtime.

@@ -8,7 +8,7 @@ mod status;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
-use einmal::__private::{describe_overtaken, parked_again};
+use einmal::__private::{describe_overtaken, parked_again, remove_old_doubts};
 use einmal::adapt::UNREADABLE;
 use einmal::operator::{
     Group, KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
@@ -16,6 +16,7 @@ use einmal::operator::{
 use einmal::{DedupKey, MessageId};
 use serde::Serialize;
 
+pub(crate) use self::follow::DETACHED_HINT;
 pub(crate) use self::status::{describe, table};
 use crate::args::GlobalArgs;
 use crate::confirm::ConfirmArgs;
@@ -48,6 +49,10 @@ pub(crate) struct RedriveArgs {
     /// Also run messages whose time to live has ended. By default, they are skipped.
     #[arg(long)]
     include_expired: bool,
+    /// Call the steps again that have been in doubt for longer than their provider remembers a key. A call that did
+    /// take effect is then repeated.
+    #[arg(long, conflicts_with = "as_id")]
+    call_again: bool,
     /// Start the redrive, and exit without waiting for it to end.
     #[arg(long)]
     detach: bool,
@@ -164,7 +169,7 @@ async fn redrive(
     })?;
     output.preview = preview;
     let Preview { run, run_as_new, answered, id_reused, resent, foreign, needs_id, .. } = output.preview;
-    let may_run = run + run_as_new + foreign + needs_id;
+    let may_run = run + run_as_new + output.preview.in_doubt + foreign + needs_id;
     let overtaken = match may_run + resent {
         0 => None,
         _ => describe_overtaken(&store.operator, &selection).await?,
@@ -177,7 +182,7 @@ async fn redrive(
         sample
             .map(|count| format!(" (estimated from {count} of them; --dry-run checks all)"))
             .unwrap_or_default(),
-        describe_preview(&output.preview),
+        describe_preview(&output.preview, args.call_again),
         overtaken.map(|warning| format!("\n{warning}")).unwrap_or_default()
     );
     match (args.dry_run, global.json) {
@@ -233,6 +238,9 @@ async fn redrive(
         Some(replacement) => replacement.store(&store.operator, &actor).await?,
         None => selection,
     };
+    if args.call_again {
+        remove_old_doubts(&store.operator, &selection, &actor).await?;
+    }
     output.started = store.operator.redrive(&selection, &options, &actor).await?;
     let Started { redrives: ids, resent, left, .. } = &output.started;
     if *resent > 0 {
@@ -245,7 +253,7 @@ async fn redrive(
     pauses = store.operator.pauses().await?;
     pauses.retain(|pause| output.redrives.iter().any(|redrive| pause.holds_queue(&redrive.queue)));
     let exit = if args.detach {
-        errln!("{}", follow::DETACHED_HINT);
+        errln!("{DETACHED_HINT}");
         Exit::Success
     } else if !pauses.is_empty() {
         pauses.iter().for_each(|pause| errln!("Next, run `{}`.", crate::pause::resume_command(&pause.scope)));
@@ -328,9 +336,18 @@ pub(crate) fn suggest_command(key: &DedupKey, history: &KeyHistory) -> Option<St
 
 /// Describes the preview with one line for each category of dead letters. Empty categories are omitted, except for
 /// "will run".
-fn describe_preview(preview: &Preview) -> String {
+fn describe_preview(preview: &Preview, calls_again: bool) -> String {
     let Preview { run, run_as_new, answered, refused, foreign, needs_id, unreadable, resent, gone, .. } =
         *preview;
+    let in_doubt = match calls_again {
+        true => {
+            "will call a step again whose key the provider may have forgotten, which can repeat its effect"
+        }
+        false => {
+            "will be parked: a step has been in doubt for longer than its provider remembers a key, so run `einmal \
+             complete-step` for the calls that took effect, and pass --call-again for the rest"
+        }
+    };
     let meanings = [
         (run - parked_again(preview), "will run"),
         (
@@ -338,6 +355,7 @@ fn describe_preview(preview: &Preview) -> String {
             "will be parked again, unless the handler now uses `run_or_recover`: a step that must not repeat was \
              interrupted, so force only the IDs for which it had no effect",
         ),
+        (preview.in_doubt, in_doubt),
         (
             run_as_new,
             "will run as new: the store has no record of the ID, so unless you have assigned a new ID, the message may \

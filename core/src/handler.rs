@@ -33,8 +33,11 @@ pub(crate) use recover::Recover;
 pub use recover::Recovered;
 pub(crate) use run::{Batch, Effects};
 pub use run::{InTx, Run};
-pub(crate) use steps::Journal;
-pub use steps::{Step, StepDatabase, StepError, StepRow, StepTx, Steps, is_in_transactional_step, step_row};
+pub(crate) use steps::{Journal, KEY_LEN as STEP_KEY_LEN};
+pub use steps::{
+    Step, StepDatabase, StepError, StepRow, StepTx, Steps, is_in_transactional_step,
+    record_interrupted_calls, step_row, steps_in_transaction,
+};
 pub(crate) use timer::{AttemptTimer, Hold, TxGate};
 
 /// The start of the reason for a rejection that is not the message's fault.
@@ -102,6 +105,12 @@ pub trait TxHandler<S: TransactionalStore>: Send + Sync + 'static {
     /// # Errors
     /// See [`Failure`]. The writes to `tx` are rolled back.
     async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure>;
+
+    /// For `einmal-app`: returns whether the handler's function takes `Steps`, which can't run in its transaction.
+    #[doc(hidden)]
+    fn __private_takes_steps(&self) -> bool {
+        false
+    }
 }
 
 /// The result of a handler, which is stored and replayed to duplicates.

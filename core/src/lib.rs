@@ -161,6 +161,7 @@ pub mod __private {
     pub use crate::flow::reports::ended_tx::{ENDED_TX, NO_SESSION_STATE};
     pub use crate::handler::shared_tx::REFUSED_COMMIT;
     pub use crate::handler::{UNSERIALIZABLE_RESULT, is_in_transactional_step, step_row};
+    pub use crate::handler::{record_interrupted_calls, steps_in_transaction};
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
     pub use crate::jobs::decode::enqueue_events;
@@ -178,6 +179,7 @@ pub mod __private {
     pub use crate::message::marks::{near_delivery_limit, sharing_missing_key, tombstone_after_gap};
     pub use crate::message::order_field::string_or_number;
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
+    pub use crate::operator::doubts::{complete_step, remove_old_doubts};
     pub use crate::operator::endpoints::{
         endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,
     };

@@ -38,6 +38,7 @@ mod audit;
 mod collect;
 mod content;
 mod dead_letters;
+pub(crate) mod doubts;
 pub(crate) mod endpoints;
 mod erase;
 mod estimate;

@@ -197,6 +197,12 @@ impl Policy {
         self.values.max_age
     }
 
+    /// Returns how long the providers that steps call remember an idempotency key.
+    #[must_use]
+    pub const fn key_lifetime(&self) -> Duration {
+        self.values.key_lifetime
+    }
+
     /// Returns how many outcomes of a lane may be in flight to the store. That many effects of a lane can repeat
     /// after a crash.
     #[must_use]
@@ -335,6 +341,16 @@ impl PolicyBuilder {
     #[doc(alias("deadline", "period"))]
     pub const fn max_age(mut self, max_age: Duration) -> Self {
         self.0.max_age = Some(max_age);
+        self
+    }
+
+    /// Sets how long the providers that steps call remember an idempotency key, from 1 s to 10 years. The default is 23
+    /// hours, because many forget it after a day. If a handler calls several providers, choose the shortest time.
+    ///
+    /// [`Steps::run`](crate::Steps::run) parks its message if an earlier call has been in doubt for longer. Downtime
+    /// counts, on every store.
+    pub const fn key_lifetime(mut self, key_lifetime: Duration) -> Self {
+        self.0.key_lifetime = Some(key_lifetime);
         self
     }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::__private::log_repeated;
+use einmal::__private::{log_repeated, record_interrupted_calls};
 use einmal::claim::Claim;
 use einmal::{Answer, DedupKey, Fingerprint, Mode, RunError, Steps, StoreError, StoreErrorKind};
 use futures_util::FutureExt;
@@ -209,7 +209,7 @@ where
         }
         let Some(call) = call_slot.take() else { return Err(ReleaseReason::Busy) };
         let Call { mut inner, parts, body } = *call;
-        let mut release_on_drop = ReleaseOnDrop::new(route, &claim);
+        let mut release_on_drop = ReleaseOnDrop::new(route, &claim, &steps);
         if has_missed_conflict(&route.config, &claim, &parts, fingerprint).await {
             release_on_drop.0 = None;
             return Err(ReleaseReason::Conflict);
@@ -362,24 +362,29 @@ fn busy() -> Problem {
 }
 
 /// Releases the claim if an inline handler is dropped and [`OnAbandon::Release`] is set.
-struct ReleaseOnDrop<'a>(Option<(&'a Route, &'a Claim)>);
+struct ReleaseOnDrop<'a>(Option<(&'a Route, &'a Claim, &'a Steps)>);
 
 impl<'a> ReleaseOnDrop<'a> {
-    fn new(route: &'a Route, claim: &'a Claim) -> Self {
+    fn new(route: &'a Route, claim: &'a Claim, steps: &'a Steps) -> Self {
         let releases = route.config.execution == Execution::Inline(OnAbandon::Release);
-        Self(releases.then_some((route, claim)))
+        Self(releases.then_some((route, claim, steps)))
     }
 }
 
 impl Drop for ReleaseOnDrop<'_> {
     fn drop(&mut self) {
-        let Some((route, claim)) = self.0.take() else { return };
+        let Some((route, claim, steps)) = self.0.take() else { return };
         // Without a runtime the store cannot be called. The claim then ends when its lease expires.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let store = Arc::clone(&route.config.store);
         let claim = claim.clone();
+        let steps = steps.clone();
         runtime.spawn(async move {
-            if let Err(error) = einmal::DedupStoreExt::release(&*store, &claim, Duration::ZERO).await {
+            let release = async {
+                record_interrupted_calls(&steps).await?;
+                einmal::DedupStoreExt::release(&*store, &claim, Duration::ZERO).await
+            };
+            if let Err(error) = release.await {
                 log_repeated!(warn, error;
                     key = %claim.key, %error, "failed to release the claim of an abandoned request; the key stays claimed until its lease expires");
             }

@@ -39,6 +39,7 @@ pub(crate) struct Config {
     pub(crate) tasks: Tasks,
     pub(crate) retention: Duration,
     pub(crate) lease: Duration,
+    pub(crate) key_lifetime: Duration,
     pub(crate) only_process: bool,
     pub(crate) header: HeaderName,
     pub(crate) strict: bool,
@@ -95,6 +96,7 @@ impl IdempotencyLayerBuilder {
             tasks: Tasks::default(),
             retention: einmal::defaults::HTTP_RETENTION,
             lease: einmal::Policy::default().rules().lease,
+            key_lifetime: einmal::Policy::default().key_lifetime(),
             only_process: false,
             header: HeaderName::from_static("idempotency-key"),
             strict: false,
@@ -164,6 +166,13 @@ impl IdempotencyLayerBuilder {
     /// 12 h, default 30 s.
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.0.lease = lease;
+        self
+    }
+
+    /// Sets how long the providers that steps call remember an idempotency key. The default is 23 hours. If a
+    /// [step](einmal::Steps::run) has been in doubt for longer, its request gets 500 until an operator resolves it.
+    pub const fn key_lifetime(mut self, key_lifetime: Duration) -> Self {
+        self.0.key_lifetime = key_lifetime;
         self
     }
 

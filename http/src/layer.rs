@@ -91,6 +91,7 @@ impl fmt::Debug for IdempotencyLayer {
             .field("store", &config.store)
             .field("prefix", &config.prefix)
             .field("retention", &config.retention)
+            .field("key_lifetime", &config.key_lifetime)
             .field("methods", &config.methods)
             .field("missing_header", &config.missing)
             .field("fingerprint", &config.fingerprint)

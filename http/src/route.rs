@@ -130,7 +130,8 @@ impl Route {
 impl Config {
     /// Returns the core crate's `Policy` settings for this layer: lease, retention and maximum result size.
     pub(crate) fn policy(&self, max_response: usize) -> PolicyBuilder {
-        let policy = Policy::builder().lease(self.lease).retention(self.retention);
+        let policy =
+            Policy::builder().lease(self.lease).retention(self.retention).key_lifetime(self.key_lifetime);
         policy.max_result(max_response).only_process(self.only_process)
     }
 }

@@ -242,6 +242,11 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
             "will be parked again, unless the handler now uses run_or_recover: a step that must not repeat was interrupted, so force only the IDs for which it had no effect.",
         ),
         (
+            "in-doubt",
+            preview.in_doubt,
+            "will be parked: a step has been in doubt for longer than its provider remembers a key. Run einmal complete-step for the calls that took effect, and einmal redrive --call-again for the rest.",
+        ),
+        (
             "new",
             preview.run_as_new,
             "will run as new: the store has no record of the ID, so the message may already have been processed.",

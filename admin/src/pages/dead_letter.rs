@@ -2,8 +2,8 @@
 
 pub(super) mod errors;
 
+use einmal::Delivery;
 use einmal::operator::{Actor, DeadLetterInfo, DeadLetterKind, Redrivability};
-use einmal::{Delivery, StepState};
 use maud::{Markup, html};
 
 use super::content;
@@ -71,9 +71,9 @@ pub(super) async fn heading(
         }
         _ => Vec::new(),
     };
-    let explanation = match steps.iter().any(|step| step.state == Some(StepState::Started)) {
+    let explanation = match steps.iter().any(einmal::operator::StepInfo::has_unknown_effect) {
         true => {
-            "A redrive parks this message again, unless you force it first, or its handler now checks the started step."
+            "A redrive parks this message again, unless you first force it or complete its unfinished step, or its handler now checks that step."
         }
         false => state.explanation(),
     };

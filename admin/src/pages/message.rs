@@ -1,9 +1,9 @@
 //! The page for a single message: its state, its steps, its error, its dead letters and its audit entries.
 
 use einmal::__private::{WaitingMessages, entry_of, find_waiting, is_cancelled};
+use einmal::Timestamp;
 use einmal::operator::{Key, StepInfo, StoredMessage, error_heading};
 use einmal::store::State;
-use einmal::{StepState, Timestamp};
 use maud::{Markup, html};
 
 use super::{audit, content, dead_letter, dead_letters, keys, queue};
@@ -114,17 +114,20 @@ fn stored_card(context: &RequestContext, stored: &StoredMessage) -> Markup {
 
 /// Renders nothing for a message without steps.
 fn steps_card(steps: &[StepInfo], now: Timestamp, has_dead_letter: bool) -> Markup {
-    let row =
-        |step: &StepInfo| [short_text(&step.name), cell(step.label()), relative_time_and_date(step.at, now)];
+    let row = |step: &StepInfo| {
+        let since = relative_time_and_date(step.in_doubt_since.unwrap_or(step.at), now);
+        [short_text(&step.name), cell(step.label()), since, short_text(&step.key)]
+    };
     html! {
         @if !steps.is_empty() {
             section.card #steps {
                 h2 { "Steps" }
-                (table(["Step", "State", "Since"], steps.iter().map(row), ""))
-                @if has_dead_letter && steps.iter().any(|step| step.state == Some(StepState::Started)) {
+                (table(["Step", "State", "Since", "Key"], steps.iter().map(row), ""))
+                @if has_dead_letter && steps.iter().any(StepInfo::has_unknown_effect) {
                     p.notice.warn {
-                        "A redrive alone does not repeat a started step. If that step had no effect, first choose "
-                        "Force under Advanced, or run " code { "einmal force" } "."
+                        "A redrive alone does not repeat a started step, or one that has long been in doubt. If that "
+                        "step had no effect, first choose Force under Advanced, or run " code { "einmal force" } ". "
+                        "If it took effect, run " code { "einmal complete-step" } "."
                     }
                 }
             }

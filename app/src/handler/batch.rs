@@ -91,6 +91,10 @@ where
     async fn handle(&self, batch: Vec<Context>, tx: &mut S::Tx) -> Result<Answers, Failure> {
         self.call_batch(batch, Tx::cast(tx)).await
     }
+
+    fn __private_takes_steps(&self) -> bool {
+        T::__PRIVATE_HAS_STEPS
+    }
 }
 
 impl<S, F, Args: 'static, T, Tx, St: 'static, Given> IntoHandler<S>

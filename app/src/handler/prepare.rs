@@ -4,9 +4,10 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
+use einmal::__private::steps_in_transaction;
 use einmal::adapt::{AttemptTimer, Running};
 use einmal::claim::Claim;
-use einmal::{Context, Failure, InTx, Reply, Run, TransactionalStore, TxHandler};
+use einmal::{Context, Failure, InTx, InvalidSetting, Policy, Reply, Run, TransactionalStore, TxHandler};
 
 use super::signature::{Call, Function, NeedsStep, Provides, SameTx, Single};
 use super::{HandlerFn, IntoHandler, IntoReply};
@@ -67,6 +68,9 @@ pub trait TwoParts<S: TransactionalStore>: Send + Sync + 'static {
     /// The result of `prepare`.
     type Value: Send + 'static;
 
+    /// Whether the transactional function takes `Steps`.
+    const TAKES_STEPS_IN_TX: bool;
+
     /// Runs `prepare`.
     async fn before_tx(&self, context: &Context) -> Result<Self::Value, Failure>;
 
@@ -85,6 +89,8 @@ where
     Given: Provides<St>,
 {
     type Value = T;
+
+    const TAKES_STEPS_IN_TX: bool = F::TAKES_STEPS_IN_TX;
 
     async fn before_tx(&self, context: &Context) -> Result<T, Failure> {
         let mut no_tx = ();
@@ -140,6 +146,10 @@ impl<S: TransactionalStore, H: TwoParts<S>> Run for StepThenTx<S, H> {
 
     fn commits_on_server(&self) -> bool {
         self.store.commits_many() && self.store.capabilities().shared
+    }
+
+    fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {
+        if H::TAKES_STEPS_IN_TX { Err(steps_in_transaction()) } else { Ok(()) }
     }
 }
 

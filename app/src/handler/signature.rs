@@ -160,6 +160,9 @@ pub trait Call<Args, K: Kind, St>: Send + Sync + 'static {
     /// The function's value on success.
     type Value;
 
+    /// Whether the function takes `Steps` beside a transaction. The elements of a batch are not included.
+    const TAKES_STEPS_IN_TX: bool = false;
+
     /// Extracts the arguments, calls the function, and converts its error.
     fn call<'a>(
         &'a self,
@@ -261,6 +264,8 @@ macro_rules! kind {
             R: Returned,
         {
             type Value = R::Value;
+
+            const TAKES_STEPS_IN_TX: bool = false $(|| <$arg as FromContext<St>>::__PRIVATE_HAS_STEPS)*;
 
             #[allow(non_snake_case, unused_variables, clippy::manual_async_fn, reason = "generated for every arity")]
             fn call<'a>(

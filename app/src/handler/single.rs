@@ -57,6 +57,10 @@ where
         let call = self.function.call((), &context, self.state.get(), Tx::cast(tx));
         call.await.map_err(|failure| self.classified(failure))?.into_reply()
     }
+
+    fn __private_takes_steps(&self) -> bool {
+        F::TAKES_STEPS_IN_TX
+    }
 }
 
 impl<S, F, Args: 'static, Tx, St: 'static, Given> IntoHandler<S> for HandlerFn<F, Args, WithTx<Tx>, St, Given>

@@ -10,8 +10,9 @@ use einmal_app::api::{self, Accept, Api, LazyTx, MissingKey, Out, ResponsePolicy
 use einmal_app::axum::{Extension, Router, routing::post};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{
-    Attempt, Backoff, Consumer, Failure, Json, MemoryStore, Message, Mode, Policy, Prepared, ResultExt,
-    Service, SledTx, State, StepError, Steps, handler, store,
+    Attempt, Backoff, Consumer, Context, Failure, Idempotent, IntoHandler, Json, MemoryStore, Message, Mode,
+    Policy, Prepared, ResultExt, Scope, Service, Settings, SledStore, SledTx, State, StepError, Steps,
+    handler, store,
 };
 use einmal_services::wait::until_async;
 use einmal_testkit::{Fault, Faults, FaultyStore, Method};
@@ -113,11 +114,11 @@ async fn steps_run_in_prepare_and_are_refused_in_the_transaction() {
         Prepared(charge): Prepared<String>,
         Json(has_step): Json<bool>,
         attempt: Attempt,
-        steps: Steps,
+        context: Context,
         _: &mut SledTx,
     ) -> anyhow::Result<()> {
         if has_step {
-            return Ok(steps.run("late", async |_| anyhow::Ok(())).await?);
+            return Ok(context.steps().run("late", async |_| anyhow::Ok(())).await?);
         }
         anyhow::ensure!(attempt.0 == 3 && charge == "charge 1", "{charge}");
         Ok(())
@@ -131,6 +132,30 @@ async fn steps_run_in_prepare_and_are_refused_in_the_transaction() {
     assert_eq!(shop.calls(), CHARGED_ONCE);
     assert_eq!(test.deliver("b", &true).await, Outcome::DeadLettered);
     assert!(test.dead_letters()[0].reason.detail().unwrap().contains("transaction"));
+}
+
+#[tokio::test]
+async fn handler_that_takes_steps_and_a_transaction_is_refused() {
+    async fn single(_: Steps, _: &mut SledTx) {}
+    async fn batch(_: Vec<(Attempt, Steps)>, _: &mut SledTx) {}
+    async fn prepared(_: Prepared<()>, _: Steps, _: &mut SledTx) {}
+    fn refusal(store: &SledStore, handler: impl IntoHandler<SledStore>) -> String {
+        let settings = Settings::new(Scope::new("test").unwrap());
+        Idempotent::from_run(store.clone(), handler.into_run(store), settings).err().unwrap().to_string()
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let store = store::sled(folder.path()).await.unwrap();
+    let router = einmal_app::Router::by_topic().route("a", handler(single)).fallback(handler(async || {}));
+    let consumer = Consumer::jobs(&einmal_app::Jobs::builder(store.clone(), "mail").build().unwrap());
+    let started = Service::builder(store.clone()).consume(consumer, handler(single)).start().await;
+    for error in [
+        format!("{:#}", started.err().unwrap()),
+        refusal(&store, handler(batch)),
+        refusal(&store, handler(prepared).prepare(async || {})),
+        refusal(&store, router),
+    ] {
+        assert!(error.contains("both `Steps` and a transaction") && error.contains("`prepare`"), "{error}");
+    }
 }
 
 #[tokio::test]

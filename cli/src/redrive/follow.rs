@@ -14,7 +14,7 @@ use crate::store::{self, OpenMode, Store};
 use crate::text::{self, sanitize};
 use crate::{pause, progress};
 
-pub(super) const DETACHED_HINT: &str = "Workers execute it in the background. Follow it with `einmal redrive \
+pub(crate) const DETACHED_HINT: &str = "Workers execute it in the background. Follow it with `einmal redrive \
     status --wait`, or stop it with `einmal redrive stop`.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -94,6 +94,12 @@ pub trait BatchTxHandler<S: TransactionalStore>: Send + Sync + 'static {
     /// # Errors
     /// The same as for [`BatchHandler::handle`]. The writes to `tx` are rolled back.
     async fn handle(&self, batch: Vec<Context>, tx: &mut S::Tx) -> Result<Answers, Failure>;
+
+    /// For `einmal-app`: returns whether the handler's function takes `Steps`, which can't run in its transaction.
+    #[doc(hidden)]
+    fn __private_takes_steps(&self) -> bool {
+        false
+    }
 }
 
 /// Adapts a [`BatchHandler`] to [`Run`].
@@ -190,6 +196,9 @@ impl<S: TransactionalStore, H: BatchTxHandler<S>> Run for BatchedInTx<S, H> {
     }
 
     fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {
+        if self.0.handler.__private_takes_steps() {
+            return Err(super::steps_in_transaction());
+        }
         self.0.check_commits_many("batch")
     }
 }

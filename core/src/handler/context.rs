@@ -209,6 +209,9 @@ impl Context {
     /// Returns an idempotency key for a call that this handler makes. It is the same on every attempt of this
     /// message, and differs for each `label`. See [`DedupKey::downstream_key`].
     ///
+    /// The key prevents a second effect only while the provider remembers it, and a retry after downtime or a redrive
+    /// can come later. [`Steps::run`] parks the message instead of making such a call.
+    ///
     /// # Errors
     /// When `max_len` is below 32.
     pub fn downstream_key(&self, label: &str, max_len: usize) -> Result<String, InvalidSetting> {

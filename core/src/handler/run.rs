@@ -284,6 +284,9 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
     }
 
     fn check(&self, policy: &Policy) -> Result<(), InvalidSetting> {
+        if self.handler.__private_takes_steps() {
+            return Err(super::steps_in_transaction());
+        }
         if policy.shared_tx() > 1 { self.check_commits_many("shared_tx") } else { Ok(()) }
     }
 }

@@ -1,7 +1,8 @@
 //! [`Steps`], the parts of a handler whose results are stored so that a retry skips them.
 //!
 //! This file has the generic API. `call` takes one step from its start to its stored result, and `journal` has the
-//! state that the steps of a claim share. `database`, `transaction` and `rows` add transactional steps.
+//! state that the steps of a claim share. `call::doubt` dates the calls whose effect is unknown. `database`,
+//! `transaction` and `rows` add transactional steps.
 
 mod call;
 mod database;
@@ -21,6 +22,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::call::Call;
+pub(crate) use self::call::KEY_LEN;
+pub use self::call::doubt::record_interrupted_calls;
 pub use self::database::{StepDatabase, StepRow, StepTx, step_row};
 use self::encode::encode;
 pub use self::error::StepError;
@@ -28,6 +31,7 @@ pub(crate) use self::journal::Journal;
 pub use self::transaction::is_in_transactional_step;
 use super::adapt::AnyError;
 use super::{Failure, HeldClaim, Recovered};
+use crate::error::InvalidSetting;
 
 /// Takes the error out of an `Option<E>` and converts it, if it knows the type `E`.
 type Convert = fn(&mut dyn Any) -> Option<Failure>;
@@ -96,6 +100,17 @@ impl Steps {
     /// A step that fails or is interrupted runs again, so pass [`Step::key`] to the service that it calls. If it was
     /// started as an [at-most-once step](Self::run_at_most_once), it parks the message instead.
     ///
+    /// # Calls in doubt
+    /// A provider remembers a key only for some time. If an earlier call has been *in doubt* for longer than the
+    /// policy's [`key_lifetime`](crate::PolicyBuilder::key_lifetime), the step parks the message instead of calling.
+    ///
+    /// - An error leaves a doubt if `work` has read the key, unless it is [`unavailable`](Failure::unavailable),
+    ///   [`reject`](Failure::reject) or [`snooze`](Failure::snooze), or follows [`Step::allow_retry`]. Such a refusal
+    ///   does not end an earlier doubt. A timeout, a panic or a shutdown during the call leaves a doubt too.
+    /// - After a crash, the next unfinished step is in doubt, at the earliest since the message's first attempt.
+    ///
+    /// Storing a doubt costs a write. So does a call after a crash, or more than about an hour after the first attempt.
+    ///
     /// # Errors
     /// When `work` fails, the store fails, or a [rule](Self#rules) is broken. Return the error from the handler.
     ///
@@ -108,11 +123,12 @@ impl Steps {
         F: FnOnce(Step) -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
-        let call = Call::open(self, name).await?;
+        let mut call = Call::open(self, name).await?;
         // The call that recorded its start may have had no key.
         if call.was_interrupted() {
             return Err(call.unknown_effect());
         }
+        call.check_doubt().await?;
         self.complete(call, work).await
     }
 
@@ -135,7 +151,7 @@ impl Steps {
         Fut: Future<Output = Result<T, E>>,
     {
         let mut call = Call::open(self, name).await?;
-        if call.was_interrupted() {
+        if call.may_have_happened() {
             return Err(call.unknown_effect());
         }
         call.record_start().await?;
@@ -144,7 +160,8 @@ impl Steps {
 
     /// Like [`run_at_most_once`](Self::run_at_most_once), but an attempt that finds a start without a result calls
     /// `check`. [`Done`](Recovered::Done) supplies the result, [`NotDone`](Recovered::NotDone) runs `work` again, and
-    /// [`Unknown`](Recovered::Unknown) parks the message.
+    /// [`Unknown`](Recovered::Unknown) parks the message. `check` is also called for a doubt that [`run`](Self::run)
+    /// has left under the same name.
     ///
     /// # Errors
     /// See [`run`](Self::run). If `check` fails, the next attempt calls it again.
@@ -164,7 +181,7 @@ impl Steps {
         CheckFut: Future<Output = Result<Recovered<T>, CheckError>>,
     {
         let mut call = Call::open(self, name).await?;
-        if call.was_interrupted() {
+        if call.may_have_happened() {
             let checked = self.invoke(&call, call.step()?, check).await?.map(|value| encode(&value));
             match checked {
                 Recovered::Done(json) => call.record_result(json).await?,
@@ -187,10 +204,11 @@ impl Steps {
         if !call.is_done() {
             let step = call.step()?;
             call.mark_executed();
+            call.note_call(&step);
             let result = self.invoke(&call, step.clone(), work).await.map(|value| encode(&value));
             match result {
                 Ok(json) => call.record_result(json).await?,
-                Err(error) => return call.record_failure(&step).await.and(Err(error)),
+                Err(error) => return call.record_failure(&step, &error).await.and(Err(error)),
             }
         }
         decode(call)
@@ -227,6 +245,16 @@ impl Steps {
     }
 }
 
+/// For `einmal-app`: returns the refusal of a handler that takes both [`Steps`] and a transaction.
+#[must_use]
+pub fn steps_in_transaction() -> InvalidSetting {
+    InvalidSetting::new(
+        "handler",
+        "takes both `Steps` and a transaction, but no step can run in a transaction: move the steps into a function \
+         that you pass to `prepare`, or into a job that the handler sends",
+    )
+}
+
 /// Returns the result of a step that is done.
 fn decode<T: DeserializeOwned>(mut call: Call<'_>) -> Result<T, StepError> {
     let json = call.result(size_of::<T>() == 0 && serde_json::from_slice::<T>(b"null").is_ok())?;
@@ -243,7 +271,14 @@ impl fmt::Debug for Steps {
 #[derive(Clone, Debug)]
 pub struct Step {
     key: String,
-    may_retry: Arc<AtomicBool>,
+    flags: Arc<Flags>,
+}
+
+/// What the user's function has done with its [`Step`].
+#[derive(Debug, Default)]
+struct Flags {
+    has_read_key: AtomicBool,
+    allows_retry: AtomicBool,
 }
 
 impl Step {
@@ -251,12 +286,13 @@ impl Step {
     /// for the step's name, so it is the same on every attempt and in a redrive.
     #[must_use]
     pub fn key(&self) -> &str {
+        self.flags.has_read_key.store(true, Ordering::Relaxed);
         &self.key
     }
 
-    /// Declares that this run of an [at-most-once step](Steps::run_at_most_once) had no effect, for example because its
-    /// connection was refused. If the step then returns an error, it may run again.
+    /// Declares that this call had no effect, for example because its connection was refused. If the step then returns
+    /// an error, that leaves no [doubt](Steps::run), and an [at-most-once step](Steps::run_at_most_once) may run again.
     pub fn allow_retry(&self) {
-        self.may_retry.store(true, Ordering::Relaxed);
+        self.flags.allows_retry.store(true, Ordering::Relaxed);
     }
 }

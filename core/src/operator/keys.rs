@@ -196,7 +196,7 @@ pub enum Decision {
     /// time does not limit a message that waits in the store.
     ///
     /// Unless the message was completed, its finished steps are still skipped. An interrupted step runs again, even
-    /// if it must not repeat. That also works after the record has expired.
+    /// if it must not repeat or has long been in doubt. That also works after the record has expired.
     Force(Duration),
     /// Marks the message as failed. The next delivery does not run, and is dead-lettered with the reason `parked`.
     Fail,
@@ -344,7 +344,7 @@ impl Operator {
         Ok(dead_letters)
     }
 
-    async fn has_own_dead_letter(&self, key: &DedupKey) -> Result<bool> {
+    pub(super) async fn has_own_dead_letter(&self, key: &DedupKey) -> Result<bool> {
         Ok(self.dead_letters_of(key).await?.iter().any(|found| found.kind == DeadLetterKind::Operation))
     }
 
@@ -470,21 +470,29 @@ impl Operator {
         key: &DedupKey,
         record: Option<&Record>,
     ) -> Result<Result<Claim, Decided>, StoreError> {
-        let default_rules = Policy::default().rules();
         let now = self.call(self.store.store_time()).await?;
         let retention = match record {
             Some(record) if !record.is_accepted() => {
-                record.expires_at.since(now).max(default_rules.retention)
+                record.expires_at.since(now).max(Policy::default().rules().retention)
             }
             _ => UNTIL_OUTCOME,
         };
+        self.claim_retaining(key, retention).await
+    }
+
+    /// Like [`claim_for_change`](Self::claim_for_change), with this `retention` for the record.
+    pub(super) async fn claim_retaining(
+        &self,
+        key: &DedupKey,
+        retention: Duration,
+    ) -> Result<Result<Claim, Decided>, StoreError> {
         // The worker's limits are unknown here. The worker applies them at its next claim.
         let rules = Rules {
             retention,
             max_failures: i32::MAX.cast_unsigned(),
             max_crashes: i32::MAX.cast_unsigned(),
             max_delay: Duration::ZERO,
-            ..default_rules
+            ..Policy::default().rules()
         };
         let request = ClaimRequest {
             key: key.clone(),

@@ -13,6 +13,7 @@ use super::{Actor, DeadLetterInfo, DeadLetterKind, Decided, Decision, Filter, Op
 use crate::claim::{Fence, Phase, Record};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
+use crate::handler::STEP_KEY_LEN;
 use crate::message::id::{DedupKey, Scope};
 use crate::queue_format::FOREIGN;
 use crate::store::local::step_sweep::{Removals, last_fence};
@@ -75,14 +76,25 @@ pub struct StepInfo {
     pub state: Option<StepState>,
     /// When it reached that state, by the store's clock.
     pub at: Timestamp,
+    /// Its [idempotency key](crate::Step::key), by which a provider can find its call.
+    pub key: String,
+    /// Since when a call with that key has been [in doubt](crate::Steps::run), by the store's clock.
+    pub in_doubt_since: Option<Timestamp>,
 }
 
 impl StepInfo {
+    /// Returns whether the step has not finished, and may have had its effect.
+    #[must_use]
+    pub fn has_unknown_effect(&self) -> bool {
+        self.state == Some(StepState::Started) || self.in_doubt_since.is_some()
+    }
+
     /// Describes the state in a few words.
     #[must_use]
     pub const fn label(&self) -> &'static str {
         match self.state {
             Some(StepState::Started) => "started, effect unknown",
+            Some(StepState::Failed) if self.in_doubt_since.is_some() => "in doubt, effect unknown",
             Some(StepState::Failed) => "failed without an effect",
             Some(StepState::Done) => "done",
             Some(StepState::DoneWithoutResult) => "done, result not stored",
@@ -108,8 +120,8 @@ impl Decision {
 }
 
 fn name_steps(steps: &[StepInfo], finished: &str, started: &str) -> Option<String> {
-    let sentence = |start: &str, states: &[StepState]| {
-        let matching = steps.iter().filter(|step| states.contains(&step.state.unwrap_or(StepState::Done)));
+    let sentence = |start: &str, matches: fn(&StepInfo) -> bool| {
+        let matching = steps.iter().filter(|step| matches(step));
         let mut names: Vec<_> = matching.map(|step| format!("\"{}\"", step.name)).collect();
         if let more @ 1.. = names.len().saturating_sub(MAX_NAMES) {
             names.truncate(MAX_NAMES);
@@ -118,8 +130,8 @@ fn name_steps(steps: &[StepInfo], finished: &str, started: &str) -> Option<Strin
         (!names.is_empty()).then(|| format!("{start}: {}.", names.join(", ")))
     };
     let sentences = [
-        sentence(finished, &[StepState::Done, StepState::DoneWithoutResult]),
-        sentence(started, &[StepState::Started]),
+        sentence(finished, |step| !matches!(step.state, Some(StepState::Started | StepState::Failed))),
+        sentence(started, StepInfo::has_unknown_effect),
     ];
     sentences.into_iter().flatten().reduce(|first, second| format!("{first} {second}"))
 }
@@ -131,13 +143,24 @@ impl Operator {
     /// When the store fails.
     pub async fn steps(&self, key: &DedupKey) -> Result<Vec<StepInfo>> {
         let Some(mut steps) = unless_damaged(self.store.steps_of(key).await)? else {
-            return Ok(vec![StepInfo { name: "?".to_owned(), state: None, at: self.now() }]);
+            let name = "?".to_owned();
+            return Ok(vec![StepInfo {
+                name,
+                state: None,
+                at: self.now(),
+                key: String::new(),
+                in_doubt_since: None,
+            }]);
         };
         steps.sort_by_key(|step| (step.fence, step.revision));
-        Ok(steps
-            .into_iter()
-            .map(|step| StepInfo { state: step.state(), name: step.name, at: step.at })
-            .collect())
+        let describe = |step: StoredStep| StepInfo {
+            state: step.state(),
+            key: key.downstream_key(&step.name, STEP_KEY_LEN).unwrap_or_default(),
+            in_doubt_since: step.doubt().map(|doubt| doubt.since),
+            at: step.at,
+            name: step.name,
+        };
+        Ok(steps.into_iter().map(describe).collect())
     }
 
     /// Returns whether `key` has an interrupted step that only `force` lets run again.
@@ -225,7 +248,8 @@ impl Operator {
             }
             return Ok(decision == Decision::Forget);
         };
-        steps.retain(|step| step.fence <= up_to && (decision == Decision::Forget || step.needs_operator()));
+        let is_unknown = |step: &StoredStep| step.needs_operator() || step.doubt().is_some();
+        steps.retain(|step| step.fence <= up_to && (decision == Decision::Forget || is_unknown(step)));
         self.remove_durably(key, &steps).await?;
         Ok(!steps.is_empty())
     }
@@ -261,13 +285,18 @@ impl Operator {
         }
     }
 
+    /// Returns whether the whole store is known to have no steps, which saves a read for each dead letter.
+    pub(super) async fn has_no_steps(&self) -> bool {
+        self.store.step_page(None).await.is_ok_and(|first| first.keys.is_empty() && first.next.is_none())
+    }
+
     /// Returns the steps that may become obsolete when these dead letters of `table` are deleted.
     pub(crate) async fn steps_of_rows(
         &self,
         table: &QueueName,
         numbers: &[u64],
     ) -> Result<Removals, StoreError> {
-        if self.store.step_page(None).await.is_ok_and(|first| first.keys.is_empty() && first.next.is_none()) {
+        if self.has_no_steps().await {
             return Ok(Vec::new());
         }
         let mut rows = self.rows_by_number(table, numbers.to_vec());
@@ -302,7 +331,7 @@ impl Operator {
 }
 
 /// `forget` must work on damaged records and steps, because it is the way to remove them.
-fn unless_damaged<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+pub(super) fn unless_damaged<T>(read: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
     match read {
         Err(error) if error.kind() == StoreErrorKind::Undecodable => Ok(None),
         read => read.map(Some),

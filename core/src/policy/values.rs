@@ -48,6 +48,7 @@ values! {
     time_limit: Duration = Duration::from_secs(300);
     max_wait: Duration = Duration::from_secs(5);
     max_age: Duration = 24 * HOUR;
+    key_lifetime: Duration = 23 * HOUR;
     pipeline: usize = 64;
     batch: (usize, Duration) = (100, Duration::from_millis(10));
     shared_tx: usize = 1;
@@ -130,6 +131,7 @@ impl Values {
         within("backoff.max", &self.backoff.max, self.backoff.initial..=24 * HOUR)?;
         within("max_wait", &self.max_wait, Duration::ZERO..=Duration::from_secs(300))?;
         within("max_age", &self.max_age, SECOND..=10 * YEAR)?;
+        within("key_lifetime", &self.key_lifetime, SECOND..=10 * YEAR)?;
         within("pipeline", &self.pipeline, 1..=4096)?;
         within("batch.max", &self.batch.0, 1..=10_000)?;
         within("batch.wait", &self.batch.1, Duration::ZERO..=60 * SECOND)?;

@@ -1,12 +1,18 @@
 //! The format of a step's value, which is opaque to stores: a version byte, a header, and the result as JSON.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::steps::StoredStep;
+use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 
 const VERSION: u8 = 1;
+/// A claim numbers its writes from here if it stores a doubt before each call. A step with such a revision shows that
+/// the stored steps account for every interruption of its generation. This is a stored format.
+pub(crate) const RECORDS_CALLS: u32 = 1 << 30;
 
 /// What is recorded about a [step](crate::Steps).
 // The order of the variants is part of the stored format.
@@ -16,7 +22,7 @@ const VERSION: u8 = 1;
 pub enum StepState {
     /// A step that must not repeat has started, and its effect may have happened.
     Started,
-    /// Such a step has failed without an effect, so it may run again.
+    /// The step has not finished, and may run again. A step of `Steps::run` can be in doubt in this state.
     Failed,
     /// The step has finished, and its result is stored.
     Done,
@@ -45,11 +51,44 @@ impl StoredStep {
             .is_some_and(|value| value.state == StepState::Started && value.result.is_empty())
     }
 
+    pub(crate) fn doubt(&self) -> Option<Doubt> {
+        let value = StepValue::decode(&self.value)?;
+        Doubt::decode(value.state, &value.result)
+    }
+
     /// Returns the result of a finished step as JSON. It is as private as a payload.
     #[must_use]
     pub fn result(&self) -> Option<Bytes> {
         let value = StepValue::decode(&self.value)?;
         (value.state == StepState::Done).then_some(value.result)
+    }
+}
+
+/// The earliest call of a step whose effect is unknown, in store time. Its JSON takes the place of the result in a
+/// `Failed` step, where 0.1.10 ignores it.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Doubt {
+    pub(crate) since: Timestamp,
+    /// When the provider may forget the key. It is stored for operators, who don't know the worker's policy.
+    until: Timestamp,
+}
+
+impl Doubt {
+    pub(crate) fn new(since: Timestamp, key_lifetime: Duration) -> Self {
+        Self { since, until: since.after(key_lifetime) }
+    }
+
+    pub(crate) fn is_old(self, now: Timestamp) -> bool {
+        now > self.until
+    }
+
+    pub(crate) fn encode(self) -> Bytes {
+        // Serializing two numbers can't fail.
+        serde_json::to_vec(&self).unwrap_or_default().into()
+    }
+
+    pub(crate) fn decode(state: StepState, result: &[u8]) -> Option<Self> {
+        if state == StepState::Failed { serde_json::from_slice(result).ok() } else { None }
     }
 }
 

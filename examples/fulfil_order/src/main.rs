@@ -5,8 +5,8 @@
 //!   table's primary key. It can't serve as the event's ID, because an unpaid event would then hide the paid one.
 //! - **The mail is a job that is committed with the row.** A crash can't separate the two, and a slow API holds no
 //!   transaction open.
-//! - **A job can run again** after a timeout or a crash, so each attempt sends the same idempotency key. Retries end
-//!   after 18 hours, so the API must remember its keys for longer.
+//! - **A job can run again** after a timeout or a crash, so its call is a step, whose key is the same on every
+//!   attempt. If a call has been in doubt for 23 hours, the API may have forgotten that key, so the job is parked.
 //! - **Stripe gets its response once the event is stored.** Einmal retries from there, and dead-letters bad data.
 //!
 //! Set `DATABASE_URL`, `LISTEN`, `STRIPE_WEBHOOK_SECRET`, `MAIL_URL` and `MAIL_TOKEN`.
@@ -30,7 +30,7 @@ use axum::routing::{get, post_service};
 use einmal_app::postgres::reject_bad_data;
 use einmal_app::webhook::{Provider, WebhookReceiver};
 use einmal_app::{
-    Consumer, Context, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, handler, store,
+    Consumer, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, Steps, handler, store,
 };
 use reqwest::redirect::Policy;
 use serde::{Deserialize, Serialize};
@@ -108,15 +108,14 @@ struct MailApi {
     token: String,
 }
 
-async fn send_mail(
-    Json(mail): Json<Mail>,
-    State(api): State<MailApi>,
-    context: Context,
-) -> Result<(), Failure> {
+async fn send_mail(Json(mail): Json<Mail>, State(api): State<MailApi>, steps: Steps) -> Result<(), Failure> {
     // The key is derived from the job's ID, so it is the same on every attempt and every replica.
-    let key = context.downstream_key("mail", 64)?;
+    Ok(steps.run("mail", async |step| post_mail(api, &mail, step.key()).await).await?)
+}
+
+async fn post_mail(api: MailApi, mail: &Mail, key: &str) -> Result<(), Failure> {
     let request = api.client.post(api.url).bearer_auth(api.token).header("Idempotency-Key", key);
-    let response = request.json(&mail).send().await.map_err(reqwest::Error::without_url)?;
+    let response = request.json(mail).send().await.map_err(reqwest::Error::without_url)?;
     let status = response.status();
     let reason = format!("the mail API responded with {status}");
     match status.as_u16() {

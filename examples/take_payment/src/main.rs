@@ -1,7 +1,8 @@
 //! Takes a payment: `POST /orders` charges a card, inserts the order, and publishes an event, on several replicas.
 //!
 //! The charge is a step whose key goes to the provider, so a repeated call can't charge twice. The order, the event
-//! and the response are then committed in one transaction.
+//! and the response are then committed in one transaction. If a charge has been in doubt for 23 hours, the provider may
+//! have forgotten the key, so retries get 500 until an operator has resolved the step.
 //!
 //! The response policy is the default. It replays a decline, but not a 500, so a retry finishes a request that failed
 //! after its charge. `ResponsePolicy::Everything` would replay that 500, and leave the charge without an order.
@@ -35,7 +36,7 @@ use anyhow::Context;
 use einmal_app::api::{self, Api, DoNotKeep, LazyTx, Out};
 use einmal_app::axum::extract::{Extension, Request, State};
 use einmal_app::axum::{Router, http::StatusCode, middleware::map_request_with_state, routing::post};
-use einmal_app::{Failure, Json, Kafka, Message, Service, Steps, store};
+use einmal_app::{Failure, Json, Kafka, Message, Service, Step, Steps, store};
 use serde_json::{Value, json};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgPool, PgTransaction};
@@ -89,17 +90,21 @@ async fn authenticate(State(pool): State<PgPool>, mut request: Request) -> api::
 }
 
 /// Returns `None` if the provider declines the card.
-async fn charge(app: &App, order: &Order, key: &str) -> Result<Option<Charge>, Failure> {
+async fn charge(app: &App, order: &Order, step: &Step) -> Result<Option<Charge>, Failure> {
     let request = app.client.post(&app.charges_url).bearer_auth(&app.charges_secret);
     let body = json!({ "card": order.card, "cents": order.cents });
-    let response = request.header("idempotency-key", key).json(&body).send().await;
+    let response = request.header("idempotency-key", step.key()).json(&body).send().await;
     // The URL can contain a secret, and an error goes into the log.
     let response = response.map_err(reqwest::Error::without_url)?;
     match response.status().as_u16() {
         200..=299 => Ok(Some(response.json().await.map_err(reqwest::Error::without_url)?)),
         402 => Ok(None),
         // A step stores its result but not its error, so a retry calls the provider again.
-        status @ (400 | 401 | 403 | 404 | 422) => Err(Refused(status).into()),
+        status @ (400 | 401 | 403 | 404 | 422) => {
+            // Nothing was charged, so that call is safe even when the provider has forgotten the key.
+            step.allow_retry();
+            Err(Refused(status).into())
+        }
         // After a timeout or a 5xx, the card may have been charged.
         status => Err(Failure::retry(format!("the provider responded with {status}"))),
     }
@@ -119,7 +124,7 @@ async fn place_order(
         return Err(api::Error::respond((StatusCode::UNPROCESSABLE_ENTITY, "invalid order")));
     }
     // `step.key()` is the same on every retry and replica, and differs between customers.
-    let charged = steps.run("charge", async |step| charge(&app, &order, step.key()).await).await;
+    let charged = steps.run("charge", async |step| charge(&app, &order, &step).await).await;
     if let Err(error) = &charged
         && let Some(refused) = error.downcast_ref::<Refused>()
     {

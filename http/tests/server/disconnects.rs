@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use crate::common::*;
 use bytes::Bytes;
+use einmal::__private::complete_step;
 use einmal::claim::Phase;
-use einmal::{DedupKey, DedupStore, MessageId, Scope};
+use einmal::operator::{Actor, Decided, Operator};
+use einmal::{DedupKey, DedupStore, MessageId, Scope, Step, Steps};
 use einmal_http::{Body, Execution, OnAbandon};
 use einmal_services::wait::until_yielding;
+use einmal_test_support::worker::Journal;
 use einmal_testkit::{Fault, ManualClock, Method};
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
@@ -107,6 +110,50 @@ async fn inline_disconnect_releases_the_claim_if_configured() {
     .await;
     work.release(10);
     assert_eq!(&fetch(server, post("/pay", "k1", "100")).await.body[..], b"effect 1");
+}
+
+#[tokio::test]
+async fn abandoned_call_gets_500_after_the_lifetime_of_its_key_until_an_operator_completes_it() {
+    // The first record outlives the doubt, and the second has expired when the operator acts.
+    for idle in [Duration::ZERO, Duration::from_hours(48)] {
+        let (clock, calls) = (ManualClock::new(), Journal::default());
+        let store = store(&clock);
+        let inline = layer(&clock, &store).execution(Execution::Inline(OnAbandon::Release));
+        let shared = calls.clone();
+        let pay = tower::service_fn(move |request: Request<Body<Full<Bytes>>>| {
+            let (steps, calls) = (request.extensions().get::<Steps>().unwrap().clone(), shared.clone());
+            async move {
+                let charge = async |step: Step| {
+                    calls.append(step.key());
+                    std::future::pending::<std::io::Result<String>>().await
+                };
+                let charge = steps.run("charge", charge).await.unwrap_or_default();
+                Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(charge))))
+            }
+        });
+        let service = inline.key_lifetime(Duration::from_hours(1)).build().unwrap().layer(pay);
+        let send = || {
+            let request = Request::post("/pay").header("idempotency-key", "k1");
+            service.clone().oneshot(request.body(Full::new(Bytes::new())).unwrap())
+        };
+        tokio::select! {
+            _ = send() => panic!("the call never returns"),
+            () = calls.wait_len(1) => {}
+        }
+        until_yielding("the claim is released", TIMEOUT, async || {
+            matches!(store.inner().get(&key("k1")).await.unwrap().unwrap().phase, Phase::Released { .. })
+        })
+        .await;
+        clock.advance(Duration::from_hours(2));
+        for _ in 0..2 {
+            assert_eq!(send().await.unwrap().status(), StatusCode::INTERNAL_SERVER_ERROR);
+        }
+        clock.advance(idle);
+        let (operator, actor) = (Operator::new(store.inner().clone()), Actor::new("ada", "it was charged"));
+        let decided = complete_step(&operator, &key("k1"), "charge", "\"ch_1\"", &actor).await;
+        assert_eq!(decided.unwrap(), Decided::Done);
+        assert_eq!((send().await.unwrap().status(), calls.lines().len()), (StatusCode::OK, 1));
+    }
 }
 
 #[tokio::test]

@@ -68,7 +68,7 @@ async fn defaults_on_the_page_of_questions_match_the_code() {
         vec![time(RETRY_DEADLINE)],
         vec![time(policy.max_age())],
         vec![time(policy.rules().retention), route_in_service().time("retention")],
-        vec![],
+        vec![time(policy.key_lifetime())],
         vec![],
         vec![kafka_config().text("auto.offset.reset")],
         vec![worker.text("rate").to_lowercase()],
@@ -122,6 +122,7 @@ fn retries(page: &mut Page) {
         .row("backoff", delays(policy.backoff()))
         .row("max_age", format!("{}; snoozes: {}", time(RETRY_DEADLINE), time(policy.max_age())))
         .row("lease", time(rules.lease))
+        .row("key_lifetime", time(policy.key_lifetime()))
         .row("max_wait", time(policy.max_wait()))
         .row("batch", format!("{}, {}", count(policy.batch().0), time(policy.batch().1)))
         .row("shared_tx", count(policy.shared_tx()))
@@ -279,6 +280,7 @@ fn routes(page: &mut Page) {
         .row("responses", layer.text("responses"))
         .row("on_error_response", layer.text("on_error_response"))
         .row("retention", layer.time("retention"))
+        .row("key_lifetime", layer.time("key_lifetime"))
         .row("methods", layer.text("methods"))
         .row_start("missing_header", layer.text("missing_header") + " (")
         .row_start("in_flight", layer.text("in_flight") + " (")

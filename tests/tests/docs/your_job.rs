@@ -16,14 +16,14 @@ fn lines(kafka: &Kafka, api: Api, context: &Context, launch_micros: u64) -> anyh
     let policy = policy.max_age(Duration::from_hours(72));
     let policy = policy.max_age(Duration::from_hours(30 * 24));
     let policy = policy.retention(Duration::from_hours(30 * 24));
+    let policy = policy.key_lifetime(Duration::from_hours(47));
     let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?);
     let consumer = consumer.order_by_key();
     let consumer = consumer.rate_limit(RateLimit::per_second(10));
     let api = api.configure(|layer| layer.retention(Duration::from_hours(30 * 24)).responses(ResponsePolicy::SuccessOnly));
-    let key = context.downstream_key("payout", 64)?;
     let is_old = context.delivery().sent_at().is_some_and(|at| at.as_micros() < launch_micros);
     let [orders, refunds] = [kafka.subscribe("orders", "audit-orders"), kafka.subscribe("refunds", "audit-refunds")];
-    drop((consumer, api, key, is_old, orders, refunds));
+    drop((consumer, api, is_old, orders, refunds));
     Ok(())
 }
 

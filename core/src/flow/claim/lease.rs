@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Counters, Failing, Fence, SettleAnswer, SettleRequest, Stage, Token, Transition};
@@ -361,6 +362,11 @@ impl Lease {
     pub(crate) async fn release_retaining(mut all: Vec<Self>, retention: Option<Duration>) {
         // Mark the leases as started. Otherwise dropping them would release their claims a second time.
         all.iter_mut().for_each(Self::start);
+        let interrupted = all.iter().filter(|lease| lease.held.has_unrecorded_calls());
+        let writes: Vec<_> =
+            interrupted.map(|lease| Box::pin(lease.held.record_interrupted_calls(RELEASE_TIMEOUT))).collect();
+        // A claim whose write fails is not released.
+        join_all(writes).await;
         all.retain(Self::may_be_released);
         let Some((leases, _)) = all.first().and_then(|first| first.renewal.as_ref()) else { return };
         let release = |lease: &Self| {
@@ -398,6 +404,7 @@ impl Lease {
             |leases: &Leases| leases.tracks_interruptions && self.is_effect_possible() && self.is_enforced();
         self.unstored_transition.is_none()
             && !self.is_provisional()
+            && !self.held.has_unrecorded_calls()
             && self.renewal.as_ref().is_some_and(|(leases, _)| !must_expire(leases))
     }
 

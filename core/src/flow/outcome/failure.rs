@@ -58,6 +58,13 @@ pub(in crate::flow) async fn store(
     };
     // Publishing a dead letter is an effect too, so the lease counts as started even if the handler did not run.
     lease.start();
+    // For a run that was stopped, the release does this.
+    if !matches!(attempt_error, AttemptError::Stopped(_))
+        && lease.held.has_unrecorded_calls()
+        && let Err(error) = Box::pin(lease.held.record_interrupted_calls(flow.client.call_timeout())).await
+    {
+        return Disposition::Unsettled(Unsettled::Store(error));
+    }
     let mut next_try =
         lease.is_enforced().then(|| plan::next_try(flow, &lease, &mut attempt_error)).flatten();
     if let Some(left) = time_left {

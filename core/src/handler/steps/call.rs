@@ -4,6 +4,8 @@
 //! Invariant: A step's result is durable before the handler receives it.
 //! Tested by `next_step_waits_until_the_result_is_stored`.
 
+pub(super) mod doubt;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use self::doubt::CallDoubts;
 use super::encode::Encoded;
 use super::journal::{Entry, Fault, Progress, RunState};
 use super::transaction::IN_TRANSACTION;
@@ -29,7 +32,7 @@ const MAX_NAME_LEN: usize = 255;
 pub(super) const MAX_RESULT_BYTES: usize = 256 << 10;
 const MAX_TOTAL_BYTES: usize = 4 << 20;
 const MAX_STEPS: usize = 1000;
-const KEY_LEN: usize = 32;
+pub(crate) const KEY_LEN: usize = 32;
 const WRITE_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(20), Duration::from_secs(1));
 /// For how many leases a write is retried while renewals succeed. Some work has no time limit that would end it.
 const MAX_WRITE_LEASES: u32 = 10;
@@ -43,13 +46,16 @@ pub(super) struct Call<'a> {
     holds_name: bool,
     entry: Option<Entry>,
     has_recorded_start: bool,
+    /// Set if the call can leave a doubt.
+    doubts: Option<CallDoubts>,
 }
 
 impl<'a> Call<'a> {
     /// Reserves `name`, and looks up what is recorded for it.
     pub(super) fn open(steps: &'a Steps, name: &'a str) -> Pending<'a, Self> {
         Box::pin(async move {
-            let mut call = Self { steps, name, holds_name: false, entry: None, has_recorded_start: false };
+            let mut call =
+                Self { steps, name, holds_name: false, entry: None, has_recorded_start: false, doubts: None };
             call.reserve_name()?;
             call.read().await?;
             call.entry = call.look_up()?;
@@ -112,24 +118,27 @@ impl<'a> Call<'a> {
         })?;
         let own = journal.fingerprint();
         let mut entries = BTreeMap::new();
-        for step in stored {
+        for step in &stored {
             let park = |problem| self.fail(Fault::Park(format!("the step {:?} {problem}", step.name)));
             let Some(StepValue { state, fingerprint, outer, result }) = StepValue::decode(&step.value) else {
                 return Err(park(
                     "is stored in an unknown format: upgrade this worker, and redrive the message",
                 ));
             };
-            if state != StepState::Failed
-                && own.zip(fingerprint).is_some_and(|(own, old)| old.conflicts_with(&own))
-            {
+            let is_other_content = own.zip(fingerprint).is_some_and(|(own, old)| old.conflicts_with(&own));
+            if is_other_content && state != StepState::Failed {
                 return Err(park(
                     "ran for a message with the same ID but different content: use a new ID, or remove the steps with \
                      `einmal forget`, after which all of them run again",
                 ));
             }
-            entries.insert(step.name, Entry { state, outer, result, is_durable: true });
+            // If the ID has expired and is used again, a doubt is about another operation.
+            let result = if is_other_content { Bytes::new() } else { result };
+            entries.insert(step.name.clone(), Entry { state, outer, result, is_durable: true });
         }
-        journal.lock().entries = Some(entries);
+        let mut state = journal.lock();
+        state.entries = Some(entries);
+        state.load_doubts(&self.steps.held.claim, &stored);
         Ok(())
     }
 
@@ -166,6 +175,11 @@ impl<'a> Call<'a> {
         self.state() == Some(StepState::Started)
     }
 
+    /// Like [`was_interrupted`](Self::was_interrupted), but includes a doubt from when the step was repeatable.
+    pub(super) fn may_have_happened(&self) -> bool {
+        self.was_interrupted() || (!self.is_done() && self.known_doubt().is_some())
+    }
+
     /// Returns what an interrupted step has stored with its start.
     pub(super) fn stored_start(&self) -> Option<Bytes> {
         self.entry.as_ref().filter(|_| self.was_interrupted()).map(|entry| entry.result.clone())
@@ -190,7 +204,7 @@ impl<'a> Call<'a> {
             return Err(self.lose_lease("expired"));
         }
         let key = self.steps.held.claim.key.downstream_key(self.name, KEY_LEN);
-        Ok(Step { key: key.map_err(|error| StepError::new(error.into()))?, may_retry: Arc::default() })
+        Ok(Step { key: key.map_err(|error| StepError::new(error.into()))?, flags: Arc::default() })
     }
 
     pub(super) fn mark_executed(&self) {
@@ -227,6 +241,7 @@ impl<'a> Call<'a> {
 
     pub(super) fn record_result(&mut self, json: Encoded) -> Pending<'_> {
         Box::pin(async move {
+            self.steps.journal().lock().note_success();
             let is_recorded = self.steps.journal().lock().lease.is_some();
             let problem = match json {
                 Ok(json) if json.len() <= MAX_RESULT_BYTES || !is_recorded => {
@@ -242,9 +257,13 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// Withdraws the stored start if the user has declared that the step had no effect.
-    pub(super) fn record_failure(&mut self, step: &Step) -> Pending<'_> {
-        let may_retry = self.has_recorded_start && step.may_retry.load(Ordering::Relaxed);
+    /// Stores the doubt that `error` leaves, or withdraws the stored start if the step is known to have had no effect.
+    pub(super) fn record_failure(&mut self, step: &Step, error: &StepError) -> Pending<'_> {
+        let allows_retry = step.flags.allows_retry.load(Ordering::Relaxed);
+        if self.doubts.is_some() {
+            return self.record_doubt(error, allows_retry);
+        }
+        let may_retry = self.has_recorded_start && allows_retry;
         Box::pin(
             async move { if may_retry { self.write(StepState::Failed, Bytes::new()).await } else { Ok(()) } },
         )
@@ -389,7 +408,8 @@ impl<'a> Call<'a> {
     pub(super) fn unknown_effect(&self) -> StepError {
         self.park(
             "was interrupted or failed, and must not repeat: if it had no effect, run `einmal force` for this ID and \
-             redrive; if it had, deploy a `run_or_recover` check and redrive without `force`",
+             redrive; if it had, run `einmal complete-step`, or deploy a `run_or_recover` check and redrive without \
+             `force`",
         )
     }
 

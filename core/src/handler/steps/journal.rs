@@ -13,6 +13,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::Steps;
+use super::call::doubt::Doubts;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Leases;
 use crate::handler::{Failure, HeldClaim};
@@ -37,6 +38,7 @@ pub(super) struct State {
     /// `None` until the steps have been read.
     pub(super) entries: Option<BTreeMap<String, Entry>>,
     pub(super) revision: u32,
+    pub(super) doubts: Option<Box<Doubts>>,
     pub(super) run: RunState,
 }
 

@@ -108,7 +108,7 @@ pub(super) fn run<'a>(
 
 /// Returns the store's time. The claim that creates a record carries that time, which saves a request. This process's
 /// clock extends it for at most one lease, as it does for the lease itself.
-async fn store_time(steps: &Steps, store: &TimedStore) -> Result<Timestamp, StoreError> {
+pub(super) async fn store_time(steps: &Steps, store: &TimedStore) -> Result<Timestamp, StoreError> {
     let claim = &steps.held.claim;
     let claimed_at = steps.journal().lock().claimed_at;
     let age = store.clock.monotonic().saturating_sub(claimed_at);
@@ -225,7 +225,7 @@ impl<'a> Transaction<'a> {
             self.call.write(StepState::Started, Bytes::new()).await?;
             return Err(self.call.park(
                 "was interrupted so long ago that its row may have been purged: if your database lacks its writes, run \
-                 `einmal force` for this ID and redrive; if it has them, finish the work by hand",
+                 `einmal force` for this ID and redrive; if it has them, run `einmal complete-step`",
             ));
         }
         Ok(None)

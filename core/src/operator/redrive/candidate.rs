@@ -41,6 +41,9 @@ pub struct Preview {
     /// Dead letters that would run although their record has expired, so it is unknown whether they were completed in
     /// the meantime.
     pub run_as_new: u64,
+    /// Dead letters that would run and be parked, because a step has been [in doubt](crate::Steps::run) for longer than
+    /// the lifetime of its key.
+    pub in_doubt: u64,
     /// Dead letters that would be removed without a run, because their message was completed in the meantime.
     pub answered: u64,
     /// Dead letters whose ID has been used again, for content that is not known to be the same. Their worker compares
@@ -444,6 +447,7 @@ impl Operator {
                 let records =
                     self.records(batch.iter().map(|dead_letter| &dead_letter.key).collect()).await?;
                 let mut parked = Vec::new();
+                let mut runs = Vec::new();
                 for (dead_letter, record) in batch.iter().zip(records) {
                     let decision = dead_letter.decide_among_others(self, record.as_ref()).await?;
                     if matches!(decision, RedriveDecision::Run(_)) && dead_letter.is_excluded {
@@ -452,6 +456,9 @@ impl Operator {
                     }
                     if matches!(decision, RedriveDecision::Run(_)) && record.as_ref().is_some_and(is_parked) {
                         parked.push(self.has_unknown_effect(&dead_letter.key));
+                    }
+                    if matches!(decision, RedriveDecision::Run(_)) {
+                        runs.push((&dead_letter.key, record.is_some()));
                     }
                     *match decision {
                         RedriveDecision::IdReused => &mut preview.id_reused,
@@ -462,6 +469,7 @@ impl Operator {
                     } += 1;
                 }
                 preview.parked_again += join_calls(parked).await?.into_iter().map(u64::from).sum::<u64>();
+                self.preview_doubts(&runs, &mut preview).await?;
                 self.report_progress(Task::Checking, checked, selection.len() as u64);
             }
         }

@@ -2,6 +2,7 @@
 //!
 //! - A step does not run again once the store has its result, and the handler gets only that result.
 //! - Every run of a step has the same key.
+//! - A step that repeats its effect has a stored doubt, which is not younger than its first effect.
 //! - A step that must not be repeated has at most one effect.
 //! - A transactional step commits exactly once, and the handler gets the result of that run.
 //! - Steps are removed only after their message has completed.
@@ -11,8 +12,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{Claim, Fence, Refusal};
+use einmal::operator::Operator;
 use einmal::store::steps::{StepPage, StepStore, StepWrite, StoredStep};
-use einmal::{Context, DedupKey, DedupStore, Failure, Recovered, Step, StoreError};
+use einmal::{Context, DedupKey, DedupStore, Failure, Recovered, Step, StoreError, Timestamp};
 use einmal_test_support::step_database::Fault;
 use tokio::time::sleep;
 
@@ -26,6 +28,8 @@ use crate::world::World;
 pub(crate) struct Effects {
     key: String,
     count: usize,
+    /// The generation and the store's time of the first effect.
+    first: (Option<Fence>, Timestamp),
 }
 
 fn server(world: &World) -> &dyn StepStore {
@@ -37,22 +41,39 @@ fn stored_result(world: &World, id: usize, name: &str) -> Option<usize> {
     Some(parse_id(&steps.iter().find(|step| step.name == name)?.result()?))
 }
 
+fn in_doubt_since(world: &World, id: usize, name: &str) -> Option<Timestamp> {
+    let steps = now_or_panic(Operator::new(world.store.clone()).steps(&key_of(id))).unwrap();
+    steps.iter().find(|step| step.name == name)?.in_doubt_since
+}
+
 /// Causes an effect, and returns how many the step has had.
 async fn call(world: &World, id: usize, name: &'static str, step: Step) -> Result<usize, Failure> {
     sleep(world.millis(0..100)).await;
     world.log(format_args!("step {name} of m{id} has an effect"));
-    let count = {
+    let generation = now_or_panic(world.store.get(&key_of(id))).unwrap().map(|record| record.generation);
+    let first = (generation, now_or_panic(world.store.store_time()).unwrap());
+    let (count, (first_generation, first_at)) = {
         let mut history = world.history.lock().unwrap();
-        let effects = history
-            .steps
-            .entry((id, name))
-            .or_insert_with(|| Effects { key: step.key().to_owned(), count: 0 });
+        let effects = history.steps.entry((id, name)).or_insert_with(|| Effects {
+            key: step.key().to_owned(),
+            count: 0,
+            first,
+        });
         if effects.key != step.key() {
             world.violation(format!("step {name} of m{id} has two keys"));
         }
         effects.count += 1;
-        effects.count
+        (effects.count, effects.first)
     };
+    // An interruption is forgotten with its generation, unless an attempt has reached the step since.
+    if name == "reserve" && count > 1 && generation == first_generation {
+        let since = in_doubt_since(world, id, name);
+        if since.is_none_or(|since| since > first_at) {
+            world.violation(format!(
+                "step {name} of m{id} had an effect at {first_at:?}, and a doubt since {since:?}"
+            ));
+        }
+    }
     if stored_result(world, id, name).is_some() || is_completed(world, id) || (name == "charge" && count > 1)
     {
         world.violation(format!("step {name} of m{id} runs again"));

@@ -4,6 +4,7 @@
 
 mod collect;
 mod decisions;
+mod doubts;
 mod expiry;
 mod history;
 mod index;

@@ -1,6 +1,7 @@
 //! Tests that a handler's finished steps are skipped by its later attempts.
 
 mod batches;
+mod doubts;
 mod interruptions;
 mod refusals;
 mod reruns;

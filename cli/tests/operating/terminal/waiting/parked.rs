@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::{Kind, Site, until};
+use crate::harness::StoreKind;
 use crate::terminal::{PROGRAM, assert_contains, expect_exit};
 
 const PAGE: &str = include_str!("../../../../../docs/operations/dead-letters.md");
@@ -65,5 +66,26 @@ fn loop_in_the_manual_runs_only_the_listed_ids_once() {
         let printed = expect_exit(0, &mut shell);
         assert_eq!(site.receiver.effects(""), [&["once-completed"][..], &listed].concat(), "{printed}");
         assert_eq!(site.dead_letters(Kind::Broker), unlisted);
+    }
+}
+
+#[test]
+fn completed_step_continues_its_message_and_its_key_without_another_call() {
+    let kinds = [Kind::Broker, Kind::Job];
+    for store in [StoreKind::Sled, StoreKind::Postgres, StoreKind::Redis] {
+        let Some(site) = Site::start(store, &kinds) else { continue };
+        for kind in kinds {
+            let (name, follower) = (format!("once-{kind:?}-0"), format!("after-{kind:?}"));
+            park(&site, kind, &[&name]);
+            site.send(kind, &follower, &name);
+            let command = format!("complete-step {} {name} send --result", kind.scope());
+            assert_contains(&site.expect_exit(0, &format!("get {name}")), &[&command]);
+            assert_contains(&site.expect_exit(1, &format!("{command} sent --yes")), &["not JSON"]);
+            assert_contains(&site.expect_exit(0, &format!("{command} null --yes")), &["Started redrive"]);
+            until("the follower", || site.receiver.effects(&follower).len() == 1);
+            until("the end of the redrive", || site.dead_letters(kind).is_empty());
+            assert_eq!(site.json(&format!("get {name}"))[0]["key"]["state"], "completed");
+            assert_eq!(site.receiver.attempts(&name), 1);
+        }
     }
 }
