@@ -20,7 +20,11 @@ pub(crate) const REASONS: [(&str, &str, &str); 12] = [
     ("crash_loop", "Crashed repeatedly", "The process crashed repeatedly while handling the message."),
     ("rejected", "Rejected", "The message was rejected permanently, so it was not retried."),
     ("parked", "Parked for review", "The message was parked for manual review."),
-    ("conflict", "ID reused", "The message ID was reused with different content."),
+    (
+        "conflict",
+        "ID reused",
+        "The message ID was reused with different content. If this is a resend, change the consumer's fingerprint setting.",
+    ),
     ("bad_id", "No valid ID", "The message has no valid ID."),
     ("undecodable", "Damaged record", "The store's record of the message cannot be decoded."),
     ("unreadable", "Unreadable message", "The broker client cannot read the message."),

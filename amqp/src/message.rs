@@ -3,12 +3,13 @@
 pub(crate) mod dead_letter;
 mod expiry;
 pub(crate) mod properties;
+mod route;
 pub(crate) mod stored;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use einmal::__private::expiry_header;
+use einmal::__private::{expiry_header, with_route};
 use einmal::{DeadLetter, Delivery, Header, Position, SystemClock, Timestamp};
 use lapin::BasicProperties;
 use lapin::message::Delivery as LapinDelivery;
@@ -126,7 +127,8 @@ fn delivery(queue: Arc<str>, order_key: &OrderKey, message: AmqpMessage, payload
     // Republishing clears the broker's flag, which may be the only trace of a crash.
     let is_redelivered = message.redelivered || headers.iter().any(|header| *header.0 == *ROUTING_KEY);
     let sent_at = *message.properties.timestamp();
-    Delivery::new(Position::in_queue(queue), Some(payload))
+    let route = route::first(&message, &queue);
+    with_route(Delivery::new(Position::in_queue(queue), Some(payload)), route)
         .with_key(key)
         .with_headers(headers)
         .with_attempt_hint(attempt)
@@ -220,6 +222,9 @@ pub(crate) fn republish_properties<'a>(
     if let Some(message) = message {
         add(EXCHANGE, message.exchange.clone());
         add(ROUTING_KEY, message.routing_key.clone());
+        if let Some((name, route)) = route::header(delivery, message) {
+            add(name, route);
+        }
     }
     if let Some((name, at)) = expiry_header(delivery) {
         add(name, at);

@@ -289,11 +289,7 @@ fn explain_skipped(selection: &Selection, needs_id: u64) {
         group.reason == "bad_id" && error.starts_with(UNREADABLE) && !error.contains("; ")
     });
     if conflicts > 0 {
-        errln!(
-            "A conflict is skipped because its ID was already used for a message with different content. If it is a \
-             separate message, redrive it under a new ID with --dead-letter and --as. If it is a duplicate, archive \
-             it. If the ID is not unique by design, give the workers one that is, and redrive again."
-        );
+        errln!("A conflict is skipped unless it gets a new ID. {}", crate::dead_letters::CONFLICT_ADVICE);
     }
     if unreadable > 0 {
         errln!(

@@ -174,11 +174,13 @@ pub mod __private {
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::fingerprint::with_whole_path;
     pub use crate::message::format::debezium::is_debezium_deletion;
+    pub use crate::message::format::envelope::has_envelope;
     pub use crate::message::format::event::with_union_branches;
-    pub use crate::message::identify::{has_envelope, with_id_choices};
+    pub use crate::message::identify::with_id_choices;
     pub use crate::message::marks::{near_delivery_limit, sharing_missing_key, tombstone_after_gap};
     pub use crate::message::order_field::string_or_number;
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
+    pub use crate::message::route::{route_of, with_route};
     pub use crate::operator::doubts::{complete_step, remove_old_doubts};
     pub use crate::operator::endpoints::{
         endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,

@@ -12,4 +12,5 @@ pub(crate) mod marks;
 pub(crate) mod order_field;
 pub(crate) mod origin;
 pub(crate) mod payload;
+pub(crate) mod route;
 mod trace_context;

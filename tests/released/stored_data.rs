@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use einmal::claim::{Phase, Record};
+use einmal::identity::Fingerprint;
 use einmal::store::DedupStoreExt;
 use einmal::store::embedded::StoreFormat;
 use einmal::{DedupKey, MemoryStore, MessageId, Scope};
@@ -137,7 +138,7 @@ async fn ids_and_fingerprints_match_0_1_0() {
         if is_position && fingerprint_version(computed) != fingerprint_version(released) {
             assert_eq!(without_fingerprint(computed), without_fingerprint(released));
         } else {
-            assert_eq!(computed, released);
+            assert!(line_matches(computed, released), "{computed} does not match {released}");
         }
     }
 }
@@ -147,7 +148,7 @@ async fn ids_and_fingerprints_match_the_later_releases() {
     let computed = ids::compute().await.unwrap();
     for release in Release::V0_1_1.and_later() {
         for released in std::fs::read_to_string(release.data().join("ids.txt")).unwrap().lines() {
-            assert!(computed.lines().any(|computed| computed == released), "{released}");
+            assert!(computed.lines().any(|computed| line_matches(computed, released)), "{released}");
         }
     }
 }
@@ -156,7 +157,10 @@ async fn ids_and_fingerprints_match_the_later_releases() {
 async fn ids_from_fields_content_deliveries_and_tenants_match_the_releases() {
     let computed = derived_ids::compute().await.unwrap();
     for released in Release::V0_1_4.and_later().flat_map(|release| release.identities("derived-ids.jsonl")) {
-        assert!(computed.contains(&released), "{released:?} is not in {computed:#?}");
+        let matches = |(name, id, fingerprint): &Identity| {
+            (name, id) == (&released.0, &released.1) && fingerprint_matches(*fingerprint, released.2)
+        };
+        assert!(computed.iter().any(matches), "{released:?} is not in {computed:#?}");
     }
 }
 
@@ -180,6 +184,28 @@ async fn check_nested_route(release: Release) {
     let retry = nested_route::transfer(&store, "100", "today").await.unwrap();
     assert_eq!(retry, (200, "100 sent by the release".to_owned()), "{release:?}");
     assert_eq!(nested_route::transfer(&store, "200", "today").await.unwrap().0, 422, "{release:?}");
+}
+
+/// Returns whether the fingerprints are equal, or `computed` has only gained a type, an address or an envelope. It then has
+/// the other form of its version, and every store compares the two by the first half of their digests.
+fn fingerprint_matches(computed: Option<Fingerprint>, released: Option<Fingerprint>) -> bool {
+    let has_gained = |(computed, released): (Fingerprint, Fingerprint)| {
+        computed.version() == released.version() ^ 32 && !computed.conflicts_with(&released)
+    };
+    computed == released || computed.zip(released).is_some_and(has_gained)
+}
+
+/// Compares two lines of `ids.txt`.
+fn line_matches(computed: &str, released: &str) -> bool {
+    fn parse(line: &str) -> (&str, Option<Fingerprint>) {
+        let Some((key, fingerprint)) = line.rsplit_once("\tv") else { return (line, None) };
+        let (version, hex) = fingerprint.split_once(' ').unwrap();
+        let digest = Vec::from_iter((0..32).map(|at| u8::from_str_radix(&hex[2 * at..][..2], 16).unwrap()));
+        let json = serde_json::json!({ "version": version.parse::<u8>().unwrap(), "digest": digest });
+        (key, Some(serde_json::from_value(json).unwrap()))
+    }
+    let (computed, released) = (parse(computed), parse(released));
+    computed.0 == released.0 && fingerprint_matches(computed.1, released.1)
 }
 
 fn fingerprint_version(line: &str) -> Option<&str> {

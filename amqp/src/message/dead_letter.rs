@@ -1,6 +1,8 @@
 //! Converts a message from a dead-letter queue into a delivery for the store. Either Einmal or the broker may have
 //! dead-lettered it.
 
+use bytes::Bytes;
+use einmal::__private::with_route;
 use einmal::{Delivery, Scope};
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
@@ -29,6 +31,8 @@ pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -
     let first_key = field(death, "routing-keys").and_then(|keys| keys.as_array()?.as_slice().first());
     let lossy = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let order_key = header(ORDER_HEADER).map_or_else(|| order_key.clone(), OrderKey::Header);
+    // If another program has published the dead letter, its routing key only leads to the dead-letter queue.
+    let has_route = header(EXCHANGE).is_some() || death.is_some();
     let message = AmqpMessage {
         exchange: header(EXCHANGE).or(text(field(death, "exchange"))).unwrap_or_else(|| lossy(&raw.exchange)),
         routing_key: header(ROUTING_KEY).or(text(first_key)).unwrap_or_else(|| lossy(&raw.routing_key)),
@@ -38,7 +42,8 @@ pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -
     let original =
         encode(&message, &split.map_or(raw.properties, |split| split.without_einmal_headers().join()));
     let source = scope.as_ref().map_or(current_queue, Scope::as_str);
-    (delivery(source.into(), &order_key, message, raw.body.into()).with_original(original), scope)
+    let dead_letter = delivery(source.into(), &order_key, message, raw.body.into()).with_original(original);
+    (if has_route { dead_letter } else { with_route(dead_letter, Bytes::new()) }, scope)
 }
 
 fn field<'a>(table: Option<&'a FieldTable>, name: &str) -> Option<&'a AMQPValue> {
@@ -57,6 +62,7 @@ fn last_death(properties: &BasicProperties) -> Option<&FieldTable> {
 #[cfg(test)]
 mod tests {
     use amq_protocol::protocol::basic::gen_properties;
+    use einmal::__private::route_of;
     use einmal::KeptOriginal;
 
     use super::*;
@@ -107,6 +113,10 @@ mod tests {
         let message = restored.original::<AmqpMessage>().unwrap();
         assert_eq!((&*message.exchange, &*message.routing_key), ("shop", "eu"));
         assert_eq!(restored.key().unwrap(), "eu");
+        assert_eq!(route_of(&restored).unwrap(), "eu");
+
+        let republished = RawMessage { exchange: b"errors".to_vec(), ..raw(&[]) };
+        assert_eq!(route_of(&read(republished, "dlq", &OrderKey::default()).0).unwrap(), "");
     }
 
     #[test]

@@ -5,11 +5,12 @@
 //! that lapin can't parse are retained too.
 
 use amq_protocol::protocol::basic::gen_properties;
+use einmal::__private::{route_of, with_route};
 use einmal::{Delivery, KeptOriginal, Settings};
 use lapin::BasicProperties;
 
 use crate::message::properties::{Properties, Reader, encoded_length};
-use crate::message::{AmqpMessage, republish_properties};
+use crate::message::{AmqpMessage, republish_properties, route};
 
 const VERSION: u8 = 1;
 
@@ -43,7 +44,12 @@ pub(crate) fn to_stored(delivery: Delivery) -> Delivery {
 /// is stored again if the message fails again.
 pub(crate) fn from_stored(delivery: Delivery) -> Delivery {
     match delivery.original().and_then(|KeptOriginal(bytes)| read(bytes)) {
-        Some(message) => delivery.with_original(message),
+        Some(message) if route_of(&delivery).is_some() => delivery.with_original(message),
+        // Version 0.1 stored no route.
+        Some(message) => {
+            let route = route::first(&message, delivery.position().source());
+            with_route(delivery, route).with_original(message)
+        }
         None => delivery,
     }
 }
@@ -97,6 +103,12 @@ mod tests {
             to_stored(from_stored(delivery(later.clone()))).original::<KeptOriginal>().unwrap().0,
             later.0
         );
+    }
+
+    #[test]
+    fn message_that_was_stored_without_a_route_gets_its_routing_key() {
+        let restored = from_stored(to_stored(delivery(message(BasicProperties::default()))));
+        assert_eq!(route_of(&restored).unwrap(), "eu");
     }
 
     #[test]

@@ -47,8 +47,8 @@ impl<K: Source> Consumer<K> {
     /// Identifies messages by their [content](MissingIdPolicy::Content), so that **equal messages are duplicates**.
     /// Use it if every message has something unique, such as a timestamp.
     ///
-    /// **An event in a list is identified without its envelope**, so a timestamp next to the list does not count, and
-    /// the consumer warns. Use [`id_from_fields`](Self::id_from_fields) then.
+    /// **An event in a list is identified without its envelope**, so an equal event with another timestamp next to the
+    /// list is dead-lettered as a conflict. Use [`id_from_fields`](Self::id_from_fields) then.
     ///
     /// This replaces the default sources. If you also set a source such as [`id_at`](Self::id_at), it applies only to
     /// messages that have no ID there. It can't be combined with [`at_least_once`](Self::at_least_once).
@@ -76,7 +76,8 @@ impl<K: Source> Consumer<K> {
     }
 
     /// Declares that [equal IDs mean the same operation](Identify::shared_across_origins) in every topic, queue and
-    /// cluster that feeds the scope. It changes no ID.
+    /// cluster that feeds the scope. It changes no ID. On Kafka and RabbitMQ, a duplicate may then have another topic,
+    /// record key or routing key.
     pub const fn shared_across_origins(mut self) -> Self {
         self.ids.is_shared_across_origins = true;
         self

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use anyhow::Result;
 use einmal::operator::{Group, Selection, Variant, error_heading};
 
+use super::CONFLICT_ADVICE;
 use crate::output::errln;
 use crate::table::Table;
 use crate::text::{local_time, sanitize};
@@ -54,10 +55,13 @@ pub(super) fn print(groups: &[Group], max_groups: usize, is_archive: bool) -> Re
         );
     }
     if !groups.is_empty() && !is_archive {
-        errln!(
-            "\nList a group's messages:       einmal dead-letters --list --group GROUP\n\
-             Run them again after the fix:  einmal redrive --group GROUP"
-        );
+        errln!("\nList a group's messages:       einmal dead-letters --list --group GROUP");
+        if groups.iter().any(|group| group.reason != "conflict") {
+            errln!("Run them again after the fix:  einmal redrive --group GROUP");
+        }
+        if groups.iter().any(|group| group.reason == "conflict") {
+            errln!("{CONFLICT_ADVICE}");
+        }
         if groups.iter().any(|group| group.reason == "parked") {
             errln!(
                 "A message that was parked at a step that must not repeat is parked again, unless you force its ID first."

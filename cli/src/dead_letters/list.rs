@@ -6,7 +6,7 @@ use anyhow::Result;
 use einmal::operator::{DeadLetterInfo, DeadLetterKind, Filter, Task, error_chain, error_heading};
 use serde::Serialize;
 
-use super::DeadLettersArgs;
+use super::{CONFLICT_ADVICE, DeadLettersArgs};
 use crate::args::GlobalArgs;
 use crate::message::{self, MessageJson, field};
 use crate::output::{JsonArray, errln, is_stdout_closed, outln};
@@ -64,10 +64,12 @@ pub(super) async fn print(
     let mut array = global.json.then(JsonArray::new);
     let mut rows = Vec::new();
     let mut count = 0;
+    let mut has_conflict = false;
     while !is_stdout_closed()
         && let Some(dead_letter) = export.next().await?
     {
         count += 1;
+        has_conflict |= dead_letter.reason == "conflict" && !dead_letter.is_archived;
         match (&mut array, args.payload) {
             (Some(array), true) => array.push(&DeadLetterWithMessage::new(&dead_letter))?,
             (Some(array), false) => array.push(&dead_letter)?,
@@ -79,6 +81,9 @@ pub(super) async fn print(
         }
     }
     array.map_or_else(|| Table::new(HEADINGS, rows).print(), JsonArray::finish)?;
+    if has_conflict && !global.json {
+        errln!("\n{CONFLICT_ADVICE}");
+    }
     if default_limit == Some(count) {
         errln!("Showing the first {count}. Pass --limit or --all to see more.");
     }

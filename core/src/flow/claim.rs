@@ -1,5 +1,6 @@
 //! Step 1: claims the keys of a batch in one call to the store.
 
+mod conflicts;
 pub(super) mod lease;
 pub(super) mod renewal;
 pub(crate) mod single_write;
@@ -181,7 +182,13 @@ async fn request_claims(
     };
     let requests = build_requests(flow, subjects, order, started_count);
     let mut kinds = Vec::new();
-    let responses = call_store(flow, mode, subjects, order, requests, &mut kinds).await;
+    let mut responses = call_store(flow, mode, subjects, order, requests, &mut kinds).await;
+    let mut first_blocked = None;
+    if responses.iter().any(|response| matches!(response, Ok(ClaimAnswer::Conflict)))
+        && let Some(limit) = modes::store_timeout(flow, mode)
+    {
+        first_blocked = Box::pin(conflicts::claim_again(flow, subjects, &mut responses, limit)).await;
+    }
 
     let mut responses = responses.into_iter();
     let mut kinds = kinds.into_iter();
@@ -214,6 +221,9 @@ async fn request_claims(
     };
     let mut claims: Vec<_> = subjects.iter().enumerate().map(to_lease).collect();
     if order == Order::Strict {
+        if let Some(index) = first_blocked.filter(|_| mode.is_enforced()) {
+            conflicts::release_behind(&mut claims, index);
+        }
         link_duplicates(subjects, &mut claims);
     }
     claims
@@ -236,12 +246,12 @@ fn build_requests(
 ) -> Vec<ClaimRequest> {
     let mut requests = Vec::with_capacity(subjects.len());
     for (index, subject) in subjects.iter().enumerate() {
-        let Some(Identity { key, fingerprint, .. }) = subject.identity().cloned() else { continue };
+        let Some(Identity { key, fingerprint, .. }) = subject.identity() else { continue };
         let rules = plan::request_rules(flow, subject.queued().map(Arc::as_ref));
         requests.push(ClaimRequest {
-            key,
+            key: key.clone(),
             token: Token::random(),
-            fingerprint,
+            fingerprint: subject.message().map_or(*fingerprint, Message::fingerprint),
             rules,
             started: index < started_count,
             group: order.group(),

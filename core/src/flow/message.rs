@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use super::Flow;
 use super::admission::decode;
 use crate::message::delivery::Delivery;
+use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::identify::{Identified, Identity, NoId, NotNow};
 use crate::store::queue::History;
@@ -23,6 +24,8 @@ pub(crate) struct Message {
     pub(crate) is_retried_by_caller: bool,
     /// Set only once. `None` until the ID lookup has responded.
     identified: Option<Identified>,
+    /// See [`adopt_fingerprint`](Self::adopt_fingerprint).
+    adopted_fingerprint: OnceLock<Box<Fingerprint>>,
     /// `None` for a delivery from a broker or a caller.
     queued: Option<Arc<QueuedEntry>>,
     /// Whether this delivery was already counted, by `Observe` mode or as unusable.
@@ -48,6 +51,7 @@ impl Message {
             tracks_origin: true,
             is_retried_by_caller: false,
             identified: None,
+            adopted_fingerprint: OnceLock::new(),
             queued: None,
             retry_history: Mutex::new(None),
             observed: AtomicBool::new(false),
@@ -107,6 +111,16 @@ impl Message {
 
     pub(crate) fn identity(&self) -> Option<&Identity> {
         self.identified.as_ref()?.as_ref().ok()
+    }
+
+    /// Returns the fingerprint to send to the store.
+    pub(crate) fn fingerprint(&self) -> Option<Fingerprint> {
+        self.adopted_fingerprint.get().map(|adopted| **adopted).or(self.identity()?.fingerprint)
+    }
+
+    /// Replaces the fingerprint with that of a record which only the store takes for different content.
+    pub(super) fn adopt_fingerprint(&self, stored: Fingerprint) {
+        self.adopted_fingerprint.get_or_init(|| Box::new(stored));
     }
 
     pub(crate) fn dedup_key(&self) -> Option<&DedupKey> {

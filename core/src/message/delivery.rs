@@ -111,6 +111,7 @@ struct Parts {
     key: Option<Bytes>,
     /// `Some` once `order_by_field` has been applied. The inner value is `None` if the message lacks the field.
     field_key: Option<Option<Bytes>>,
+    route: Option<Bytes>,
     headers: Vec<Header>,
     position: Position,
     origin: Option<Origin>,
@@ -150,6 +151,7 @@ impl Delivery {
             part: None,
             key: None,
             field_key: None,
+            route: None,
             headers: Vec::new(),
             position,
             origin: None,
@@ -186,6 +188,16 @@ impl Delivery {
 
     pub(crate) fn origin(&self) -> Option<&Origin> {
         self.0.origin.as_ref()
+    }
+
+    /// See [`route`](super::route).
+    pub(crate) fn route(&self) -> Option<&Bytes> {
+        self.0.route.as_ref()
+    }
+
+    pub(crate) fn with_route(mut self, route: Option<Bytes>) -> Self {
+        Arc::make_mut(&mut self.0).route = route;
+        self
     }
 
     pub(crate) fn marks(&self) -> Marks {

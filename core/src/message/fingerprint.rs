@@ -4,6 +4,7 @@
 //! the new content. Each record therefore stores a hash of the content that its key was claimed with.
 
 mod canonical;
+pub(super) mod context;
 mod decoded;
 pub(super) mod event_type;
 
@@ -18,6 +19,7 @@ use sha2::{Digest, Sha256};
 
 pub use self::canonical::Canonicalizer;
 use self::canonical::ExactNumbers;
+use self::context::{Address, Context};
 use self::event_type::EventType;
 use crate::clock::Timestamp;
 use crate::error::InvalidSetting;
@@ -64,7 +66,7 @@ impl Fingerprint {
     const UNKNOWN_RULE: u8 = 6;
     /// A version flag that [`Fingerprint::from_json`] sets if the digest includes exact numbers. As a special case,
     /// the version that consists of only this flag is the exact form of [`Fingerprint::FIRST_CUSTOM_VERSION`].
-    /// [`Fingerprint::with_type`] sets it too.
+    /// [`Fingerprint::with_type`] sets it too, and [`Fingerprint::with_context`] inverts it.
     const EXACT: u8 = 32;
     /// A version flag that [`Fingerprint::for_record`] sets if the digest includes a Kafka record's timestamp and
     /// key.
@@ -123,6 +125,10 @@ impl Fingerprint {
         let typed = hash.chain_update(name).finalize();
         self.digest.iter_mut().zip(typed).skip(HALF_DIGEST_LEN).for_each(|(byte, typed)| *byte = typed);
         Self { version: self.version | Self::EXACT, ..self }
+    }
+
+    pub(super) const fn is_exact(self) -> bool {
+        self.rounded_version() != self.version
     }
 
     /// Returns the version that this fingerprint would have with rounded numbers, and without a type.
@@ -223,8 +229,21 @@ impl Fingerprint {
         }
         [Message, RawPayload, CloudEvent, CanonicalJson { leave_out: Vec::new() }].iter().any(|policy| {
             let content = policy.of(delivery);
+            if self.has_context() {
+                return content.is_some_and(|content| self.is_in_context_of(content, delivery));
+            }
             [content, policy.for_payload_id(delivery, id), policy.for_record(content, delivery)]
                 .contains(&Some(self))
+        })
+    }
+
+    /// Returns whether this is `content` with the context of `delivery`, wherever its ID was found.
+    fn is_in_context_of(self, content: Self, delivery: &Delivery) -> bool {
+        // Only Kafka has a topic. A context without an address would match every route.
+        let addresses = [Some(Address::Whole), delivery.route().is_none().then_some(Address::Topic)];
+        addresses.into_iter().flatten().any(|address| {
+            let own = content.with_context(&Context::from_broker(delivery, address));
+            own.has_context() && own.version == self.version && !own.contradicts(&self)
         })
     }
 }
@@ -305,8 +324,9 @@ pub enum FingerprintPolicy {
     /// The payload's bytes.
     #[default]
     RawPayload,
-    /// The payload as canonical JSON. See [`Fingerprint::canonical_json`]. A type that an event states is included as
-    /// for [`Message`](Self::Message), unless the payload has a number that a double cannot represent.
+    /// The payload as canonical JSON. See [`Fingerprint::canonical_json`]. On Kafka and RabbitMQ, the type and the address
+    /// are included as for [`Message`](Self::Message). On NATS and SQS, a type that an event states is included, unless
+    /// the payload has a number that a double cannot represent.
     CanonicalJson {
         /// JSON pointers to the members that may differ between duplicates.
         leave_out: Vec<String>,
@@ -324,6 +344,14 @@ pub enum FingerprintPolicy {
     /// [`RawPayload`](Self::RawPayload).
     ///
     /// The content of an envelope is not compared with that of a message that has the same ID but no envelope.
+    ///
+    /// On Kafka and RabbitMQ, a worker includes the type's header and the address. The address is the Kafka topic, plus
+    /// the record key or the routing key if the ID is only in the payload. The exchange stands in for an empty routing
+    /// key, and the default exchange gives no address. A type or an address counts only if both messages have one, and
+    /// [`shared_across_origins`](crate::Identify::shared_across_origins) leaves the address out. If the ID is the
+    /// [content](crate::MissingIdPolicy::Content) of an event in a list, the envelope around the list is included.
+    /// Nothing is added for a MassTransit envelope, or for an Avro event that has both a union of named types and a
+    /// number that a double cannot represent.
     ///
     /// On NATS and SQS, the type that an event states is included: EventBridge's `source` and `detail-type`, or a header
     /// such as `type` or `event_type`. If it states none, and its ID is only in the payload, a worker includes the NATS
@@ -398,7 +426,8 @@ impl FingerprintPolicy {
         }
     }
 
-    /// Returns the fingerprint of `delivery`, or `None` for [`Unchecked`](Self::Unchecked).
+    /// Returns the fingerprint of `delivery`, or `None` for [`Unchecked`](Self::Unchecked). A worker can add
+    /// [more](Self::Message) to it, depending on where it finds the ID.
     #[doc(alias = "fingerprint")]
     #[must_use]
     pub fn of(&self, delivery: &Delivery) -> Option<Fingerprint> {
@@ -406,9 +435,8 @@ impl FingerprintPolicy {
     }
 
     fn stated_type<'a>(&self, delivery: &'a Delivery) -> Option<EventType<'a>> {
-        // A Kafka record may carry the headers of a forwarded event, and `for_record` expects no type.
-        let has_type = matches!(self, Self::Message | Self::CanonicalJson { .. })
-            && delivery.position().offset().is_none();
+        // The type of a Kafka record is part of its `Context`, because `for_record` expects none.
+        let has_type = self.compares_context() && delivery.position().offset().is_none();
         has_type.then(|| event_type::stated(delivery)).flatten()
     }
 
@@ -447,7 +475,7 @@ impl FingerprintPolicy {
     pub(crate) fn for_record(&self, content: Option<Fingerprint>, record: &Delivery) -> Option<Fingerprint> {
         let sent_at = record.sent_at()?;
         let for_record = |content| Fingerprint::for_record(content, record, sent_at);
-        Some(match content.is_some_and(|content| content.rounded_version() != content.version) {
+        Some(match content.is_some_and(Fingerprint::is_exact) {
             true => Fingerprint::from_json(|canonicalizer| {
                 for_record(Some(self.json_fingerprint(record, canonicalizer)))
             }),

@@ -9,6 +9,7 @@ mod cloud_events;
 mod connect;
 pub(crate) mod debezium;
 mod decoder;
+pub(crate) mod envelope;
 pub(crate) mod event;
 pub(crate) mod hint;
 mod part;

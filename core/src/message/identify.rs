@@ -19,7 +19,6 @@ mod source;
 
 use futures_util::FutureExt;
 
-pub use self::envelope::has_envelope;
 pub(crate) use self::event_id::event_id;
 pub(crate) use self::frameworks::is_envelope;
 pub(crate) use self::identity::{Identified, Identifier, Identity};
@@ -90,10 +89,10 @@ pub enum MissingIdPolicy {
     /// [states a type](crate::FingerprintPolicy::Message). The key is the MQTT topic, the routing key or the NATS
     /// subject.
     ///
-    /// An event in a list is identified by its own data, **without the envelope around the list**. The attributes of a
-    /// CloudEvent in binary or batched mode, and the envelopes that the SQS adapter unwraps, are left out too, except
-    /// for the type. A consumer warns once when it leaves out an envelope. To use fields of the envelope, see
-    /// [`IdSource::json_fields`].
+    /// An event in a list is identified by its own data, so an equal event in another envelope is a conflict. To use
+    /// fields of the envelope, see [`IdSource::json_fields`]. **Some envelopes are not compared**, and the consumer then
+    /// warns once: the attributes of a CloudEvent in binary or batched mode, the envelopes that the SQS adapter unwraps,
+    /// and the envelope of events that are not verbatim in their message.
     Content,
     /// Give each delivery an ID of its own. The message keeps it through retries, the store's queue, dead letters and
     /// redrives, but **a message that is sent twice runs twice**.
@@ -234,7 +233,9 @@ impl Identify {
     /// is true of UUIDs, for example.
     ///
     /// Without this setting, Einmal warns when it sees two such [origins](crate::Origin) in one scope. The setting
-    /// does not change any key. To separate the origins instead, see [`per_topic`](Self::per_topic).
+    /// does not change any key. On Kafka and RabbitMQ, it also leaves a message's address out of its
+    /// [fingerprint](crate::FingerprintPolicy::Message). To separate the origins instead, see
+    /// [`per_topic`](Self::per_topic).
     #[must_use]
     pub const fn shared_across_origins(mut self) -> Self {
         self.shared_across_origins = true;

@@ -12,6 +12,7 @@ use crate::dead_letter::{DeadLetter, DeadLetterReason, FailedAttempt};
 use crate::message::delivery::{Delivery, KeptOriginal, Position};
 use crate::message::expiry::expiry_header;
 use crate::message::id::{DedupKey, MessageId, Scope};
+use crate::message::route;
 use crate::outbox::Content;
 use crate::outcome::truncate_reason;
 use crate::store::queue::{Entry, History, QueueName};
@@ -180,6 +181,7 @@ impl StoredDeadLetter {
             headers: headers
                 .map(|(name, value)| (name.to_string().into(), value.clone().unwrap_or_default()))
                 .chain(expiry_header(delivery).map(|(name, at)| (name.into(), at.into())))
+                .chain(route::header(delivery).map(|(name, route)| (name.into(), route)))
                 .collect(),
             payload: delivery.payload().cloned(),
             part: delivery.part().cloned().map(Box::new),
@@ -203,10 +205,13 @@ impl StoredDeadLetter {
         let headers = headers.into_iter().enumerate().map(|(at, (name, value))| {
             (name.as_ref().into(), empty.binary_search(&at).is_err().then_some(value))
         });
+        let mut headers = headers.collect();
+        let route = route::take_header(&mut headers);
         let delivery = Delivery::new(position, payload)
+            .with_route(route)
             .with_part(part.map(|part| *part))
             .with_key(record_key)
-            .with_headers(headers.collect())
+            .with_headers(headers)
             .with_sent_at(sent_at);
         let delivery = original.into_iter().map(KeptOriginal).fold(delivery, Delivery::with_original);
         let delivery = json.into_iter().fold(delivery, Delivery::with_json);
@@ -244,6 +249,17 @@ mod tests {
     use super::*;
     use crate::claim::Fence;
     use crate::outcome::FailReason;
+
+    #[test]
+    fn route_is_stored_without_becoming_a_header() {
+        let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
+        for route in [None, Some(Bytes::new()), Some("order.placed".into())] {
+            let delivery = Delivery::new(Position::in_queue("q"), None).with_route(route.clone());
+            let entry = StoredDeadLetter::waiting_entry(delivery, &key, &QueueName::new("q").unwrap(), None);
+            let read = StoredDeadLetter::read(Content::decode(&entry.unwrap().body).unwrap()).unwrap();
+            assert_eq!((read.delivery.route(), read.delivery.headers().len()), (route.as_ref(), 0));
+        }
+    }
 
     /// Dead letters that one version has stored must be redriven by the next.
     #[test]

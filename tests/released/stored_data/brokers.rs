@@ -1,11 +1,12 @@
 //! Checks that the outcomes that a release stored for the messages of brokers and formats still match their duplicates.
 
 use einmal::identity::Fingerprint;
+use einmal::operator::{Filter, Operator};
 use einmal::store::DedupStoreExt;
 use einmal::{DedupKey, MemoryStore, MessageId, Scope};
 
-use super::Release;
 use super::records::{claim, expect_acquired};
+use super::{Release, fingerprint_matches};
 use crate::format_ids;
 
 #[tokio::test]
@@ -59,11 +60,25 @@ async fn ids_and_fingerprints_of_mqtt_and_of_every_format_match_the_releases_sin
         let found =
             computed.iter().find(|(other_scope, other_id, _)| (other_scope, other_id) == (&scope, &id));
         let (.., fingerprint) = found.unwrap_or_else(|| panic!("{scope} has no ID {id}"));
-        // Since 0.1.4, this fingerprint includes the name of the union's branch.
-        if release == Release::V0_1_3 && scope == "SchemaRegistry union" {
-            assert!(!fingerprint.unwrap().conflicts_with(&released.unwrap()));
-        } else {
-            assert_eq!(*fingerprint, released, "{scope}");
+        // Since 0.1.4, this fingerprint includes the name of the union's branch. The next test covers it.
+        if release != Release::V0_1_3 || scope != "SchemaRegistry union" {
+            assert!(fingerprint_matches(*fingerprint, released), "{scope}");
         }
+    }
+}
+
+#[tokio::test]
+async fn records_of_every_format_are_duplicates_of_the_outcomes_of_the_releases() {
+    for release in Release::V0_1_3.and_later() {
+        let store = MemoryStore::default();
+        for (scope, id, fingerprint) in release.identities("format-ids.jsonl") {
+            let key = DedupKey::new(Scope::new(scope).unwrap(), MessageId::new(id).unwrap());
+            let claim = expect_acquired(claim(&store, &key, fingerprint).await);
+            let _ = store.complete(&claim, None).await.unwrap();
+        }
+        format_ids::consume_records(&store).await.unwrap();
+        let dead_letters = Operator::new(store).dead_letters(&Filter::default(), 1000).await.unwrap();
+        let conflicts = dead_letters.iter().filter(|dead_letter| dead_letter.reason == "conflict");
+        assert_eq!(Vec::from_iter(conflicts.map(|conflict| &conflict.key)), [&None; 0], "{release:?}");
     }
 }

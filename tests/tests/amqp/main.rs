@@ -17,6 +17,7 @@ mod conformance;
 mod dead_letters;
 mod delivery_limits;
 mod end_to_end;
+mod equal_payloads;
 mod existing_queues;
 mod expiry;
 mod failover;

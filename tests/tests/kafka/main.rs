@@ -17,6 +17,7 @@ mod consumer_protocol;
 mod crash_loop;
 mod dead_letters;
 #[cfg(target_os = "linux")]
+mod equal_payloads;
 mod exit;
 mod fairness;
 mod faults;

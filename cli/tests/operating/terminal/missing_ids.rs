@@ -30,6 +30,11 @@ fn dead_letters_without_an_id_run_once_after_the_id_setting_is_fixed() {
         let shown = worker.expect_exit(3, &format!("redrive --reason {reason} --yes"));
         assert_eq!(shown.contains("different content"), is_conflict, "{shown}");
         assert_eq!(shown.contains("ID setting"), !is_conflict, "{shown}");
+        for options in ["", " --list"] {
+            let shown = worker.expect_exit(0, &format!("dead-letters --reason {reason}{options}"));
+            assert_eq!(shown.contains("`fingerprint` setting"), is_conflict, "{shown}");
+            assert_eq!(shown.contains("Run them again"), !is_conflict && options.is_empty(), "{shown}");
+        }
     }
 
     worker.stop();

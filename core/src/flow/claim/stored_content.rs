@@ -73,7 +73,7 @@ pub(crate) async fn fingerprints(
     let identified = timeout(&*flow.clock, limit, identifier.resolve(&event, |_| {})).await;
     let policy = &identifier.fingerprint;
     Ok(match identified.ok_or_else(|| NotNow::new(format!("no response within {limit:?}")))?? {
-        Ok(identity) => identity.fingerprint.into_iter().chain(identity.content).collect(),
+        Ok(identity) => identity.fingerprints().collect(),
         // The ID was assigned, or the settings have changed.
         Err(_) => Vec::from_iter(policy.for_event(&event, None).or_else(|| policy.of(&event))),
     })
@@ -109,5 +109,5 @@ pub(in crate::flow) async fn has_foreign_outcome(flow: &Flow, message: &Message)
         }
         _ => fingerprints(Some(flow), delivery, id).await.map_err(Unsettled::NoIdNow)?,
     };
-    Ok(own.iter().any(|own| stored.conflicts_with(own)))
+    Ok(own.iter().any(|own| stored.contradicts(own)))
 }

@@ -14,17 +14,21 @@ use crate::message::format::hint::hint;
 use crate::message::identify::{Identity, MissingIdPolicy, NoId};
 use crate::outcome::{FailReason, Outcome};
 
+const CONFLICT_REMEDY: &str = "its payload, type, address or envelope differs. Separate events need separate IDs. If it \
+    is a resend, as with reordered fields, choose what must match with the consumer's `fingerprint` setting";
+
 /// Returns the likely cause of a conflict and its fix, if the consumer's topics may use the same IDs.
 pub(in crate::flow) fn conflict_advice(flow: &Flow) -> Option<&'static str> {
     (!flow.identifier.identify.is_per_topic() && flow.origins.may_mix_topics()).then_some(
         "all topics and queues of this consumer share their IDs: if each numbers its own messages, set \
-         `Identify::per_topic`",
+         `Identify::per_topic`, and if one message can arrive through several, set `Identify::shared_across_origins`",
     )
 }
 
 /// Returns the text that follows the description of a conflict.
 pub(in crate::flow) fn conflict_suffix(flow: &Flow) -> String {
-    conflict_advice(flow).map(|advice| format!("; {advice}")).unwrap_or_default()
+    let likely_cause = conflict_advice(flow).map(|advice| format!("; {advice}")).unwrap_or_default();
+    format!("{likely_cause}; {CONFLICT_REMEDY}")
 }
 
 /// Dead-letters a message that its adapter can't accept.
@@ -45,7 +49,7 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
     // content. Compare them here instead.
     if let (NoLease::Completed(_) | NoLease::Failed(_), Some(content)) = (&unclaimed, content) {
         match Box::pin(flow.client.get(key)).await.map(|record| record?.fingerprint) {
-            Ok(Some(stored)) if stored.conflicts_with(content) => unclaimed = NoLease::Conflict,
+            Ok(Some(stored)) if stored.contradicts(content) => unclaimed = NoLease::Conflict,
             Ok(_) => {}
             Err(error) => unclaimed = NoLease::Error(error),
         }

@@ -125,7 +125,7 @@ impl<'a> Call<'a> {
                     "is stored in an unknown format: upgrade this worker, and redrive the message",
                 ));
             };
-            let is_other_content = own.zip(fingerprint).is_some_and(|(own, old)| old.conflicts_with(&own));
+            let is_other_content = own.zip(fingerprint).is_some_and(|(own, old)| old.contradicts(&own));
             if is_other_content && state != StepState::Failed {
                 return Err(park(
                     "ran for a message with the same ID but different content: use a new ID, or remove the steps with \

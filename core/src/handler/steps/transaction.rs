@@ -348,7 +348,7 @@ impl<'a> Transaction<'a> {
 
     fn result_in(&self, content: Content) -> Result<Vec<u8>, StepError> {
         let fingerprints = content.fingerprint.zip(self.steps.journal().fingerprint());
-        if fingerprints.is_some_and(|(old, own)| old.conflicts_with(&own)) {
+        if fingerprints.is_some_and(|(old, own)| old.contradicts(&own)) {
             return Err(self.call.park(
                 "ran for a message with the same ID but different content: use a new ID, or run `einmal forget`, after \
                  which all steps run again",

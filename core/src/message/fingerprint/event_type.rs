@@ -1,4 +1,4 @@
-//! Finds the type of an event from NATS or SQS, which is often outside its payload.
+//! Finds the type of an event, which is often outside its payload.
 //!
 //! This reads only the headers and the key, because a dead letter retains nothing else for its redrive. The results
 //! are part of stored fingerprints, so a changed rule would turn duplicates into conflicts.
@@ -45,7 +45,7 @@ pub(in crate::message) fn all(delivery: &Delivery) -> [[&[u8]; 2]; 2] {
     [stated(delivery).or_else(|| in_header(delivery)), implied(delivery)].map(Option::unwrap_or_default)
 }
 
-fn in_header(delivery: &Delivery) -> Option<EventType<'_>> {
+pub(super) fn in_header(delivery: &Delivery) -> Option<EventType<'_>> {
     let candidates = delivery.headers().iter().filter_map(|(name, value)| {
         let name = name.strip_prefix(['x', 'X']).unwrap_or(name);
         let letters =

@@ -59,6 +59,20 @@ fn canonical_form_matches_rfc_8785_test_vectors() {
     assert!(compared >= 4, "only {compared} vectors were found");
 }
 
+/// Stored records have these fingerprints. If they changed, their duplicates would become conflicts.
+#[test]
+fn fingerprint_with_a_context_matches_its_golden_value() {
+    let record = Delivery::new(crate::Position::in_log("orders", 0, 7), Some("{}".into()))
+        .with_key(Some("7".into()))
+        .with_headers(vec![("type".into(), Some("placed".into()))]);
+    let plain = FingerprintPolicy::Message.of(&record).unwrap();
+    let fingerprint = plain.with_context(&Context::from_broker(&record, Address::Whole));
+    assert_eq!(
+        (fingerprint.version, crate::dead_letter::hex(&fingerprint.digest).as_str()),
+        (33, "e6a9d8dbd2b2941a6b6c47bf7910f0a6c06374786ef79cb108e8e89b815c7807")
+    );
+}
+
 #[test]
 fn debug_shows_no_digest() {
     assert_eq!(format!("{:?}", Fingerprint::raw(Some(b"secret"))), "Fingerprint(v1)");

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
+use super::envelope::Envelope;
 use super::{
     Decoded, Event, Format, MAX_DECODED_SIZE, MAX_EVENTS, MAX_SPLIT_SIZE, OriginalId, Part, too_large,
 };
 use crate::dead_letter::hex;
 use crate::error::{ErrorChain, InvalidSetting};
 use crate::message::delivery::Delivery;
-use crate::message::identify::{NotNow, Undecoded, has_envelope};
+use crate::message::identify::{NotNow, Undecoded};
 use crate::unwind::{Caught, drop_caught, panic_text};
 
 /// `INDEX:HASH` selects one event of a stored message. The hash is that of the payload, so the header has no effect
@@ -108,11 +109,8 @@ fn split(original: &Delivery, events: Vec<Event>) -> Result<Vec<Delivery>, Strin
     let digest: [u8; 32] = Sha256::digest(payload).into();
     let id = OriginalId { hash: digest.first_chunk().copied().unwrap_or_default(), len: payload.len() };
     let hash = hex(&id.order().to_be_bytes());
-    let [list, first, last] =
-        [original.json(), events.first().and_then(Event::data), events.last().and_then(Event::data)]
-            .map(|bytes| bytes.map(Bytes::as_ref).unwrap_or_default());
-    let is_in_envelope = has_envelope(list, first, last);
-    let mut events = (0..).zip(events.into_iter().map(|event| event.with_envelope(is_in_envelope)));
+    let envelope = Envelope::new(original.json().unwrap_or(&Bytes::new()), &events);
+    let mut events = (0..).zip(events.into_iter().map(|event| event.with_envelope(envelope.clone())));
     if let Some(selected) = selected_index(original, &hash) {
         let (index, event) = events.find(|(index, _)| *index == selected).ok_or_else(|| {
             format!("its header `{EVENT_HEADER}` selects index {selected}, but the format finds only {count} events")

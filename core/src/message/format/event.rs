@@ -7,6 +7,7 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::Undecoded;
+use super::envelope::Envelope;
 use crate::dead_letter::hex;
 use crate::message::id::{MAX_LEN, check};
 
@@ -33,7 +34,7 @@ struct Parts {
     id_data: Option<Bytes>,
     with_branches: Option<Bytes>,
     root_branch: Option<String>,
-    is_in_envelope: bool,
+    envelope: Envelope,
 }
 
 /// Adds the branches of an event's unions, which its data does not show. `compared` is the compared JSON with their
@@ -151,11 +152,17 @@ impl Event {
 
     /// Returns whether the event is from a list in a message that has more than that list.
     pub(crate) fn is_in_envelope(&self) -> bool {
-        self.0.is_in_envelope
+        !matches!(self.0.envelope, Envelope::None)
     }
 
-    pub(super) fn with_envelope(mut self, is_in_envelope: bool) -> Self {
-        self.0.is_in_envelope = is_in_envelope;
+    /// Returns the event's message without its list of events, if the two can be separated.
+    pub(crate) fn envelope(&self) -> Option<Vec<u8>> {
+        let Envelope::Around(before, after) = &self.0.envelope else { return None };
+        Some([before.as_ref(), after.as_ref()].concat())
+    }
+
+    pub(super) fn with_envelope(mut self, envelope: Envelope) -> Self {
+        self.0.envelope = envelope;
         self
     }
 

@@ -1,9 +1,8 @@
 //! Finds out whether an ID by content leaves out an envelope, whose fields may be all that tells two events apart.
-//! Those IDs are in users' stores and can't change, so the consumer is warned instead.
+//! Those IDs are in users' stores and can't change, so the consumer is warned unless the fingerprint has the envelope.
 
 use crate::message::cloud_event::{ContentMode, content_mode};
 use crate::message::delivery::Delivery;
-use crate::message::payload;
 
 const USE_OWN_ID: &str = "The envelope has an ID, so remove `.id_from_content()` to use that";
 const USE_FIELDS: &str = "Name the fields that identify an event, as in `.id_from_fields([\"/time\", \"/sensor\"])`, \
@@ -11,17 +10,6 @@ const USE_FIELDS: &str = "Name the fields that identify an event, as in `.id_fro
 
 /// The SQS adapter moves the members of these envelopes into headers.
 const ENVELOPE_ID_HEADERS: [&str; 2] = ["sns-MessageId", "eventbridge-id"];
-
-/// Returns whether `message` is more than a plain list of events from `first` to `last`, as a JSON array or lines are.
-/// That is also assumed if the events are not verbatim in it, as in a compressed message.
-#[must_use]
-pub fn has_envelope(message: &[u8], first: &[u8], last: &[u8]) -> bool {
-    let (first, last) = (payload::without_mark(first).trim_ascii(), last.trim_ascii());
-    let is_plain = |list: &[u8]| !first.is_empty() && list.starts_with(first) && list.ends_with(last);
-    let text = payload::without_mark(message).trim_ascii();
-    let elements = text.strip_prefix(b"[").and_then(|rest| rest.strip_suffix(b"]"));
-    !is_plain(text) && !elements.map(<[u8]>::trim_ascii).is_some_and(is_plain)
-}
 
 /// Returns how to identify `delivery` instead, if its ID by content leaves out an envelope.
 pub(super) fn advice(delivery: &Delivery) -> Option<&'static str> {

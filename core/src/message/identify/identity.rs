@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::envelope;
+use super::search::FoundId;
 use crate::clock::Clock;
 use crate::message::delivery::Delivery;
+use crate::message::fingerprint::context::{Address, Context};
 use crate::message::fingerprint::{Fingerprint, FingerprintPolicy};
 use crate::message::format::Decoder;
 use crate::message::format::hint::hint;
@@ -28,6 +30,24 @@ pub(crate) struct Identity {
     /// The fingerprint that an existing record can have for this content, if `fingerprint` uses a newer rule.
     /// It detects conflicts with records that those versions wrote.
     pub(crate) content: Option<Fingerprint>,
+}
+
+impl Identity {
+    /// Returns both fingerprints, starting with the one for a new record.
+    pub(crate) fn fingerprints(&self) -> impl Iterator<Item = Fingerprint> + use<> {
+        self.fingerprint.into_iter().chain(self.content)
+    }
+
+    /// An identity with two fingerprints stays as it is. That of a MassTransit envelope has its type already, and that of
+    /// an event with union branches and wide numbers has used both forms of its version.
+    fn with_context(self, context: &Context<'_>) -> Self {
+        let (Some(plain), None, false) = (self.fingerprint, self.content, context.is_empty()) else {
+            return self;
+        };
+        // A store compares the two only as far as the rounded numbers.
+        let content = plain.is_exact().then_some(plain);
+        Self { fingerprint: Some(plain.with_context(context)), content, ..self }
+    }
 }
 
 /// The identity of a delivery, or the reason why it has none. Neither result is computed again.
@@ -97,35 +117,66 @@ impl Identifier {
         };
         Ok(found.map_err(with_advice).map(|found| {
             on_found(found.is_position || found.is_derived || self.identify.per_topic);
-            let key = DedupKey::new(self.scope.clone(), found.id);
+            let key = DedupKey::new(self.scope.clone(), found.id.clone());
             if let Some(problem) = &found.skipped_payload {
                 self.warn_of_skipped_payload(&key, delivery, problem);
             }
-            if found.is_derived && missing == MissingIdPolicy::Content {
+            let context = self.context(&found, delivery, missing);
+            if found.is_derived && missing == MissingIdPolicy::Content && context.is_empty() {
                 self.warn_of_envelope(delivery);
             }
-            let payload_id = found.is_from_payload.then(|| key.id().as_str());
-            if !found.is_position
-                && let Some(fingerprint) = self.fingerprint.for_event(delivery, payload_id)
-            {
-                let content = self.fingerprint.older_for_event(delivery, payload_id, fingerprint);
-                return Identity { key, fingerprint: Some(fingerprint), content };
-            }
-            let is_custom_rule = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
-            let unwrapped = found.unwrapped.or_else(|| self.strip_bom_if_strict(delivery));
-            let hashed_delivery = unwrapped.as_ref().filter(|_| !is_custom_rule).unwrap_or(delivery);
-            let content = match found.is_from_payload {
-                true => self.fingerprint.for_payload_id(hashed_delivery, key.id().as_str()),
-                false => self.fingerprint.of(hashed_delivery),
-            };
-            let older_fingerprint = content.is_some_and(Fingerprint::is_envelope_version);
-            let older_fingerprint =
-                older_fingerprint.then(|| FingerprintPolicy::RawPayload.of(hashed_delivery)).flatten();
-            match found.is_position.then(|| self.fingerprint.for_record(content, hashed_delivery)).flatten() {
-                None => Identity { key, fingerprint: content, content: older_fingerprint },
-                fingerprint => Identity { key, fingerprint, content: older_fingerprint.or(content) },
-            }
+            self.by_payload(key, &found, delivery).with_context(&context)
         }))
+    }
+
+    /// Returns the identity of `delivery` without its [`Context`].
+    fn by_payload(&self, key: DedupKey, found: &FoundId, delivery: &Delivery) -> Identity {
+        let payload_id = found.is_from_payload.then(|| key.id().as_str());
+        if !found.is_position
+            && let Some(fingerprint) = self.fingerprint.for_event(delivery, payload_id)
+        {
+            let content = self.fingerprint.older_for_event(delivery, payload_id, fingerprint);
+            return Identity { key, fingerprint: Some(fingerprint), content };
+        }
+        let is_custom_rule = matches!(self.fingerprint, FingerprintPolicy::Custom(_));
+        let unwrapped = found.unwrapped.clone().or_else(|| self.strip_bom_if_strict(delivery));
+        let hashed_delivery = unwrapped.as_ref().filter(|_| !is_custom_rule).unwrap_or(delivery);
+        let content = match payload_id {
+            Some(id) => self.fingerprint.for_payload_id(hashed_delivery, id),
+            None => self.fingerprint.of(hashed_delivery),
+        };
+        let is_envelope = content.is_some_and(Fingerprint::is_envelope_version);
+        let older = is_envelope.then(|| FingerprintPolicy::RawPayload.of(hashed_delivery)).flatten();
+        match found.is_position.then(|| self.fingerprint.for_record(content, hashed_delivery)).flatten() {
+            None => Identity { key, fingerprint: content, content: older },
+            fingerprint => Identity { key, fingerprint, content: older.or(content) },
+        }
+    }
+
+    /// Returns what counts besides the payload, unless the ID covers it.
+    fn context<'a>(
+        &self,
+        found: &'a FoundId,
+        delivery: &'a Delivery,
+        missing: MissingIdPolicy,
+    ) -> Context<'a> {
+        if !self.fingerprint.compares_context() || found.is_position {
+            return Context::default();
+        }
+        if found.is_derived {
+            return match missing {
+                MissingIdPolicy::Content => Context::from_envelope(delivery, &self.fingerprint),
+                _ => Context::default(),
+            };
+        }
+        let address = if self.identify.shared_across_origins {
+            Address::None
+        } else if found.is_only_in_payload {
+            Address::Whole
+        } else {
+            Address::Topic
+        };
+        Context::from_broker(found.unwrapped.as_ref().unwrap_or(delivery), address)
     }
 
     /// Returns the line that would give `delivery` an ID, if one is known.

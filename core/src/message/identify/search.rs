@@ -35,6 +35,8 @@ pub(super) struct FoundId {
     pub(super) skipped_payload: Option<String>,
     /// Whether the ID came from the payload, in which case the payload was not skipped after all.
     pub(super) is_from_payload: bool,
+    /// Whether no header names the message. The ID may then be that of an entity, whose events differ only in their key.
+    pub(super) is_only_in_payload: bool,
     /// Whether the ID belongs to a decoded event, as opposed to the whole message.
     is_of_event: bool,
 }
@@ -48,6 +50,7 @@ impl FoundId {
             unwrapped: None,
             skipped_payload: None,
             is_from_payload: false,
+            is_only_in_payload: false,
             is_of_event: false,
         }
     }
@@ -169,9 +172,14 @@ impl Identify {
 
     /// Returns the ID that the format has set, unless the user has chosen the sources.
     fn format_id(&self, delivery: &Delivery) -> Option<Result<FoundId, NoId>> {
-        let id = decoded::from_format(delivery.event().filter(|_| self.uses_format_id)?, self.normalized);
+        let event = delivery.event().filter(|_| self.uses_format_id)?;
+        let id = decoded::from_format(event, self.normalized);
+        // If the format has found a type, that tells the events of an entity apart.
+        let is_only_in_payload = event.event_type().is_none()
+            && event.id().is_some_and(|id| !is_in_header(id, delivery, is_id_header));
         // Like a record's key, this ID has no retry count, and implies no type.
         let found = self.qualify_id(id, &IdSource::RecordKey, delivery);
+        let found = found.map(|found| found.map(|found| FoundId { is_only_in_payload, ..found }));
         found.map_err(|error| error.into_no_id(FORMAT_SOURCE.to_owned())).transpose()
     }
 
@@ -210,15 +218,24 @@ impl Identify {
     ) -> Result<Option<FoundId>, IdError> {
         let Some(id) = result? else { return Ok(None) };
         let is_position = matches!(source, IdSource::Position);
+        let is_from_payload = source.reads_json() || matches!(source, IdSource::Decoded(..));
+        let is_only_in_payload = match is_from_payload {
+            true => !is_in_header(id.as_str(), delivery, is_id_header),
+            // A function may have read any header. Einmal's own don't count, because only some duplicates have them.
+            false => {
+                source.is_function()
+                    && !is_in_header(id.as_str(), delivery, |name| !name.starts_with("einmal-"))
+            }
+        };
         let id = if self.normalized { MessageId::new(normalize::normalize_id(id.as_str()))? } else { id };
         let mut reader = PayloadReader::new(self.strict_json);
         let id = qualify::with_retry_count(id, source, delivery, &mut reader)?;
         let id = if self.per_topic && !is_position { qualify::with_topic(&id, delivery)? } else { id };
-        let is_from_payload = source.reads_json() || matches!(source, IdSource::Decoded(..));
         Ok(Some(FoundId {
             is_position,
             skipped_payload: reader.skipped_payload,
             is_from_payload,
+            is_only_in_payload,
             ..FoundId::new(id)
         }))
     }
@@ -265,6 +282,17 @@ impl Identify {
             None => NoId::Missing { looked_in },
         }
     }
+}
+
+fn is_id_header(name: &str) -> bool {
+    name.eq_ignore_ascii_case("message-id")
+}
+
+fn is_in_header(id: &str, delivery: &Delivery, counts: fn(&str) -> bool) -> bool {
+    delivery
+        .headers()
+        .iter()
+        .any(|(name, value)| value.as_ref().is_some_and(|value| value == id) && counts(name))
 }
 
 /// Converts the error of `source` into a [`NoId`]. If the cause is an unreadable payload, that is reported instead.

@@ -27,7 +27,7 @@ use crate::operator::{
 };
 use crate::outcome::{EXPIRED, FailReason, Failed};
 use crate::queue_format::split::load;
-use crate::queue_format::{StoredDeadLetter, redrive_key, with_ordering_key};
+use crate::queue_format::{FOREIGN, StoredDeadLetter, redrive_key, with_ordering_key};
 use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName};
 use crate::store::system_tables::encoding_error;
 
@@ -196,6 +196,10 @@ impl Candidate {
             stored.delivery = operator.call(Box::pin(with_field_order(flow, stored.delivery))).await?;
         }
         let reason = row.reason.clone().unwrap_or_default();
+        // Its position is in the topic of dead letters, so its original address is unknown.
+        if reason == FOREIGN && stored.delivery.position().offset().is_some() {
+            stored.delivery = stored.delivery.with_route(Some(bytes::Bytes::new()));
+        }
         let (key, key_source, flow) = if as_id.is_none() && stored.metadata.is_operation {
             (own, KeySource::Own, flow)
         } else {
@@ -244,7 +248,7 @@ impl Candidate {
 
     fn with_identity(self, found: Option<Identity>) -> Self {
         let Some(found) = found else { return self };
-        let fingerprints = found.fingerprint.into_iter().chain(found.content).collect();
+        let fingerprints = found.fingerprints().collect();
         Self { key: found.key, key_source: KeySource::Found, fingerprints, ..self }
     }
 
@@ -270,7 +274,7 @@ impl Candidate {
     fn matches(&self, record: &Record) -> bool {
         let Some(stored) = record.fingerprint else { return true };
         match self.fingerprints.iter().any(|own| own.is_comparable_with(stored)) {
-            true => !self.fingerprints.iter().any(|own| stored.conflicts_with(own)),
+            true => !self.fingerprints.iter().any(|own| stored.contradicts(own)),
             false => stored.is_known_to_match(&self.stored.delivery, self.key.id().as_str()),
         }
     }
@@ -297,6 +301,12 @@ impl Candidate {
             ),
             // The record keeps its fingerprint, even if an operator has forced it for other content.
             (RedriveDecision::Run(_), KeySource::Own) if record.is_some() => self.fingerprints.clear(),
+            // The store would refuse a fingerprint that has a type or an address which the record lacks.
+            (RedriveDecision::Run(_), KeySource::Found) => {
+                if let Some(stored) = record.and_then(|record| record.fingerprint) {
+                    self.fingerprints.insert(0, stored);
+                }
+            }
             _ => {}
         }
         Ok(decision)
@@ -349,7 +359,7 @@ impl Candidate {
             (KeySource::Missing, _) if self.split.is_some() => return RedriveDecision::Run(None),
             (KeySource::Missing, _) => return RedriveDecision::Refused,
             (KeySource::Found, Some(Record { fingerprint: Some(stored), .. }))
-                if self.fingerprints.iter().any(|own| stored.conflicts_with(own)) =>
+                if self.fingerprints.iter().any(|own| stored.contradicts(own)) =>
             {
                 return RedriveDecision::Refused;
             }

@@ -65,7 +65,8 @@ impl Redrivability {
             }
             Self::NeedsId => {
                 "This message's ID is missing or used by a different message. If it is a duplicate or is invalid, archive \
-                 it. Otherwise assign an ID, or, if the worker's ID setting is wrong, fix it and redrive the message."
+                 it. Otherwise assign an ID, or, if the worker's ID setting is wrong, fix it and redrive the message. \
+                 The worker's `fingerprint` setting decides in what a duplicate may differ."
             }
             Self::IdReused => {
                 "This message's ID has been completed since, possibly by a different message. A redrive compares \

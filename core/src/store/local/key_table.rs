@@ -56,7 +56,7 @@ impl Holder {
     /// Returns the response that a store gives to a duplicate while the lease is live.
     fn response(&self, request: &ClaimRequest) -> ClaimAnswer {
         match (&self.fingerprint, &request.fingerprint) {
-            (Some(held), Some(requested)) if held.conflicts_with(requested) => ClaimAnswer::Conflict,
+            (Some(held), Some(requested)) if held.contradicts(requested) => ClaimAnswer::Conflict,
             _ => ClaimAnswer::InProgress { retry_after: self.lease.min(request.rules.lease) },
         }
     }

@@ -212,7 +212,7 @@ impl Handovers {
         let entry = entry.filter(|entry| entry.body.len() <= MAX_BYTES);
         let entry = entry.ok_or(Obstacle::Unstorable("it is larger than the 16 MiB that the store takes"))?;
         let key = identity.key.clone();
-        let fingerprint = identity.fingerprint;
+        let fingerprint = item.message.fingerprint();
         Ok(Handover {
             request: AcceptRequest { key, fingerprint, failed_in: None, entry },
             kind: HandoverKind::Follower,

@@ -22,6 +22,7 @@ mod circuit_breaker;
 mod decoded_events;
 mod deferrals;
 mod derived_ids;
+mod equal_payloads;
 mod error_chains;
 mod format_paths;
 mod handover;

@@ -28,11 +28,17 @@ const EVENT: &str = r#"{"specversion":"1.0","id":"e-1","source":"/shop","type":"
 
 pub async fn compute(mosquitto: &Path) -> Result<Vec<Identity>> {
     let store = MemoryStore::default();
-    Box::pin(built_in(&store)).await?;
+    consume_records(&store).await?;
     Box::pin(mqtt(&store, mosquitto)).await?;
-    #[cfg(feature = "secure")]
-    Box::pin(registry(&store)).await?;
     identities(&store).await
+}
+
+/// Consumes Kafka records of every format.
+pub async fn consume_records(store: &MemoryStore) -> Result<()> {
+    Box::pin(built_in(store)).await?;
+    #[cfg(feature = "secure")]
+    Box::pin(registry(store)).await?;
+    Ok(())
 }
 
 /// Returns the key and the fingerprint of each record in `store`, except for Einmal's own.

@@ -79,6 +79,8 @@ async fn outcomes_with_and_without_branches_match_each_other() {
         for is_upgrade in [true, false] {
             let store = MemoryStore::default();
             let (old, new) = (consumer(store.clone(), released()), consumer(store, registry.clone()));
+            // That release did not compare topics.
+            let old = old.settings(|settings| settings.fingerprint(FingerprintPolicy::RawPayload));
             let outcomes = match is_upgrade {
                 true => [old.process(&record(name)).await, new.process(&record(name)).await],
                 false => [new.process(&record(name)).await, old.process(&record(name)).await],

@@ -1,7 +1,7 @@
 //! Tests of IDs by content for events whose envelope has the fields that tell them apart.
 
 use einmal::format::{CloudEvents, Decoded, Event, Format, KafkaConnect, S3Events, Undecoded, async_trait};
-use einmal::{Disposition, MemoryStore, Settings};
+use einmal::{Disposition, FingerprintPolicy, MemoryStore, Settings};
 use einmal_http::webhook::{Provider, WebhookReceiver};
 use http_body_util::Full;
 use tower::ServiceExt;
@@ -22,11 +22,31 @@ impl Format for Lines {
     }
 }
 
-/// Returns the IDs that ran, and the warnings.
+/// Like [`Lines`], but its events are not verbatim in the message.
+struct UpperCaseLines;
+
+#[async_trait]
+impl Format for UpperCaseLines {
+    async fn decode(&self, delivery: &Delivery) -> Result<Decoded, Undecoded> {
+        Lines.decode(&message(str::from_utf8(delivery.payload().unwrap()).unwrap().to_uppercase())).await
+    }
+}
+
+/// Returns the IDs that ran, and the warnings. No message may be dead-lettered.
 async fn process(
     configure: impl FnOnce(Settings) -> Settings,
     messages: impl IntoIterator<Item = Delivery>,
 ) -> (Vec<String>, Vec<String>) {
+    let (ids, warnings, conflicts) = process_with_conflicts(configure, messages).await;
+    assert_eq!(conflicts, 0);
+    (ids, warnings)
+}
+
+/// Also returns the number of conflicts.
+async fn process_with_conflicts(
+    configure: impl FnOnce(Settings) -> Settings,
+    messages: impl IntoIterator<Item = Delivery>,
+) -> (Vec<String>, Vec<String>, usize) {
     let (capture, rig) = (TraceCapture::start(), Rig::default());
     let calls = rig.calls.clone();
     let handler = move |context: Context| {
@@ -39,8 +59,9 @@ async fn process(
         let disposition = idempotent.process(&message, &CancellationToken::new()).await;
         assert!(matches!(disposition, Disposition::Settle(_)), "{disposition:?}");
     }
-    assert!(rig.dead_letters.published().is_empty());
-    (rig.calls.lines(), capture.messages(WARNING))
+    let dead_letters = rig.dead_letters.published();
+    assert!(dead_letters.iter().all(|dead_letter| dead_letter.reason.code() == "conflict"));
+    (rig.calls.lines(), capture.messages(WARNING), dead_letters.len())
 }
 
 /// Sends the message for time 1 and time 2. Returns the number of runs, and the warnings.
@@ -50,6 +71,45 @@ async fn at_two_times(format: impl Format, payload: &str) -> (usize, Vec<String>
     (ids.len(), warnings)
 }
 
+/// Sends the message for time 1, again for time 1, and for time 2. Returns the numbers of runs, warnings and conflicts.
+async fn with_a_duplicate(format: impl Format, payload: &str) -> [usize; 3] {
+    let messages = ["1", "1", "2"].map(|time| message(payload.replace("TIME", time)));
+    let (ids, warnings, conflicts) =
+        process_with_conflicts(|settings| settings.format(format), messages).await;
+    [ids.len(), warnings.len(), conflicts]
+}
+
+#[tokio::test]
+async fn equal_event_in_another_envelope_is_a_conflict() {
+    let at = JsonArray::at;
+    assert_eq!(with_a_duplicate(at("/r"), r#"{"time":TIME,"r":[{"v":20}]}"#).await, [1, 0, 1]);
+    assert_eq!(with_a_duplicate(at("/r"), r#"{"r":[{"v":20},{"v":21}],"time":TIME}"#).await, [2, 0, 2]);
+    assert_eq!(with_a_duplicate(at("/r"), r#"{"v":20,"time":TIME,"r":[20]}"#).await, [1, 0, 1]);
+    assert_eq!(with_a_duplicate(at("/r"), r#"{"ns":170000000000000000TIME,"r":[20]}"#).await, [1, 0, 1]);
+    assert_eq!(with_a_duplicate(at("/r"), r#"{"time":TIME,"r":[1234567890123456789]}"#).await, [1, 0, 1]);
+    assert_eq!(with_a_duplicate(at("/0"), r#"[[{"v":20}],TIME]"#).await, [1, 0, 1]);
+    assert_eq!(with_a_duplicate(Lines, "# TIME\n20\n21").await, [2, 0, 2]);
+    assert_eq!(with_a_duplicate(Lines, "20\n21\n# at TIME").await, [2, 0, 2]);
+}
+
+#[tokio::test]
+async fn resend_may_regroup_its_list_and_differ_in_fields_that_are_left_out() {
+    let messages = [r#"{"time":1,"sent":1,"r":[20,21]}"#, r#"{ "r": [ 21, 22, 20 ], "sent": 2, "time": 1 }"#];
+    let policy = FingerprintPolicy::CanonicalJson { leave_out: vec!["/sent".into()] };
+    let configure = |settings: Settings| settings.format(JsonArray::at("/r")).fingerprint(policy);
+    let (ids, warnings) = process(configure, messages.map(message)).await;
+    assert_eq!((ids.len(), warnings.len()), (3, 0));
+}
+
+#[tokio::test]
+async fn envelope_that_the_policy_does_not_compare_is_reported() {
+    let messages = [r#"{"time":1,"r":[20]}"#, r#"{"time":2,"r":[20]}"#];
+    let configure =
+        |settings: Settings| settings.format(JsonArray::at("/r")).fingerprint(FingerprintPolicy::RawPayload);
+    let (ids, warnings) = process(configure, messages.map(message)).await;
+    assert_eq!((ids.len(), warnings.len()), (1, 1));
+}
+
 #[tokio::test]
 async fn content_ids_that_leave_out_an_envelope_are_reported_once() {
     let cloud_events = r#"[{"specversion":"1.0","id":"TIME","source":"s","type":"t","data":{"v":20}}]"#;
@@ -57,11 +117,7 @@ async fn content_ids_that_leave_out_an_envelope_are_reported_once() {
         "s3":{"bucket":{"name":"b"},"object":{"key":"k","sequencer":"1"}}}]}"#;
     let (fields, own_id) = (".id_from_fields(", "remove `.id_from_content()`");
     for ((runs, warnings), expected_runs, advice) in [
-        (at_two_times(JsonArray::at("/r"), r#"{"time":TIME,"r":[{"v":20}]}"#).await, 1, fields),
-        (at_two_times(JsonArray::at("/r"), r#"{"r":[{"v":20},{"v":21}],"time":TIME}"#).await, 2, fields),
-        (at_two_times(JsonArray::at("/0"), r#"[[{"v":20}],TIME]"#).await, 1, fields),
-        (at_two_times(Lines, "# TIME\n20\n21").await, 2, fields),
-        (at_two_times(Lines, "20\n21\n# at TIME").await, 2, fields),
+        (at_two_times(UpperCaseLines, "# TIME\non\noff").await, 2, fields),
         (at_two_times(CloudEvents, cloud_events).await, 1, own_id),
         (at_two_times(S3Events, s3).await, 1, own_id),
     ] {

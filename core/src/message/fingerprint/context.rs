@@ -1,0 +1,157 @@
+//! Adds what tells two events with equal payloads apart to their fingerprint: the type header and the address on Kafka
+//! and RabbitMQ, or the envelope of an event whose ID is its content.
+//!
+//! The result has the other form of its version, so every store and every release compares it with a fingerprint without
+//! a context by the first half of the digest. The second half has four fields, and this is a stored format:
+//!
+//! ```text
+//! TAG, hash of the fingerprint without a context, hash of the type, hash of the address or the envelope
+//! ```
+//!
+//! A store compares the second half as a whole. That is too strict if a duplicate lacks a field, as after a resend through
+//! RabbitMQ's default exchange, or if an early release has used the same version for a fingerprint without a context. So
+//! a worker checks each conflict that a store reports with [`Fingerprint::contradicts`].
+
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use super::canonical::{Canonicalizer, ExactNumbers};
+use super::{Fingerprint, FingerprintPolicy, HALF_DIGEST_LEN, canonicalize, event_type};
+use crate::message::delivery::Delivery;
+use crate::message::format::Event;
+use crate::message::payload;
+
+/// The hashes are short, because they only tell apart messages that have the same ID and the same payload.
+type Field = [u8; 4];
+
+const TAG: Field = *b"\xc0ctx";
+const ABSENT: Field = [0; 4];
+
+/// The parts of a message that count besides its payload.
+#[derive(Clone, Debug, Default)]
+pub(in crate::message) struct Context<'a> {
+    event_type: Option<&'a [u8]>,
+    /// The parts of the address, or the envelope.
+    place: Vec<Bytes>,
+}
+
+/// How much of a message's address counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::message) enum Address {
+    None,
+    Topic,
+    /// The topic and the record key, or the route on RabbitMQ.
+    Whole,
+}
+
+impl<'a> Context<'a> {
+    /// Returns the type header and the address of a message from Kafka or RabbitMQ.
+    pub(in crate::message) fn from_broker(delivery: &'a Delivery, address: Address) -> Self {
+        if delivery.position().offset().is_none() && delivery.route().is_none() {
+            return Self::default();
+        }
+        // A CloudEvent has its type in a header in only one of its modes.
+        let decoded_type = delivery.event().and_then(Event::event_type).map(str::as_bytes);
+        let event_type = event_type::in_header(delivery).map(|[_, name]| name);
+        let event_type = event_type.filter(|name| Some(*name) != decoded_type);
+        let place = match (delivery.route(), address) {
+            (Some(route), Address::Whole) if !route.is_empty() => vec![route.clone()],
+            (Some(_), _) | (None, Address::None) => Vec::new(),
+            (None, Address::Topic) => vec![topic(delivery)],
+            (None, Address::Whole) => [topic(delivery)].into_iter().chain(delivery.key().cloned()).collect(),
+        };
+        Self { event_type, place }
+    }
+
+    /// Returns the envelope of an event in a list, if it is known.
+    pub(in crate::message) fn from_envelope(delivery: &Delivery, policy: &FingerprintPolicy) -> Self {
+        let Some(envelope) = delivery.event().and_then(Event::envelope) else { return Self::default() };
+        let leave_out = match policy {
+            FingerprintPolicy::CanonicalJson { leave_out } => leave_out.as_slice(),
+            _ => &[],
+        };
+        let json = payload::without_mark(&envelope);
+        let canonical = canonicalize(json, leave_out, &Canonicalizer::new(ExactNumbers::Wide));
+        Self { event_type: None, place: vec![canonical.unwrap_or(envelope).into()] }
+    }
+
+    pub(in crate::message) fn is_empty(&self) -> bool {
+        self.event_type.is_none() && self.place.is_empty()
+    }
+}
+
+/// A worker may consume a topic of dead letters, which have their original topic in a header.
+fn topic(record: &Delivery) -> Bytes {
+    let original = record.header("einmal-topic").last().flatten().cloned();
+    original.unwrap_or_else(|| Bytes::copy_from_slice(record.position().source().as_bytes()))
+}
+
+impl FingerprintPolicy {
+    pub(in crate::message) const fn compares_context(&self) -> bool {
+        matches!(self, Self::Message | Self::CanonicalJson { .. })
+    }
+}
+
+impl Fingerprint {
+    pub(in crate::message) fn with_context(mut self, context: &Context<'_>) -> Self {
+        if context.is_empty() {
+            return self;
+        }
+        let fields = [
+            TAG,
+            self.hash_field(&[self.digest]),
+            self.hash_field(context.event_type.as_slice()),
+            self.hash_field(&context.place),
+        ];
+        let second_half = self.digest.iter_mut().skip(HALF_DIGEST_LEN);
+        for (byte, new) in second_half.zip(fields.as_flattened()) {
+            *byte = *new;
+        }
+        Self { version: self.version ^ Self::EXACT, ..self }
+    }
+
+    /// The hash depends on the payload too, so that no pair of types or addresses always collides.
+    fn hash_field(&self, parts: &[impl AsRef<[u8]>]) -> Field {
+        if parts.is_empty() {
+            return ABSENT;
+        }
+        let mut hash = Sha256::new().chain_update(self.first_half());
+        for part in parts.iter().map(AsRef::as_ref) {
+            hash.update((part.len() as u64).to_be_bytes());
+            hash.update(part);
+        }
+        let digest: [u8; 32] = hash.finalize().into();
+        digest.first_chunk().copied().unwrap_or_default()
+    }
+
+    fn first_half(&self) -> &[u8] {
+        self.digest.get(..HALF_DIGEST_LEN).unwrap_or_default()
+    }
+
+    /// Returns the fields that follow the tag.
+    fn context_fields(&self) -> Option<&[u8]> {
+        self.digest.get(HALF_DIGEST_LEN..)?.strip_prefix(&TAG)
+    }
+
+    pub(super) fn has_context(&self) -> bool {
+        self.context_fields().is_some()
+    }
+
+    /// Like [`conflicts_with`](Self::conflicts_with), but compares only the parts of a context that both have.
+    pub(crate) fn contradicts(&self, other: &Self) -> bool {
+        if !self.conflicts_with(other) {
+            return false;
+        }
+        if self.first_half() != other.first_half() {
+            return true;
+        }
+        match (self.context_fields(), other.context_fields()) {
+            (Some(own), Some(other)) => {
+                let mut pairs = own.chunks(ABSENT.len()).zip(other.chunks(ABSENT.len()));
+                pairs.any(|(own, other)| own != other && own != ABSENT && other != ABSENT)
+            }
+            (None, None) => true,
+            _ => false,
+        }
+    }
+}
