@@ -28,7 +28,11 @@ pub(crate) const REASONS: [(&str, &str, &str); 12] = [
     ("bad_id", "No valid ID", "The message has no valid ID."),
     ("undecodable", "Damaged record", "The store's record of the message cannot be decoded."),
     ("unreadable", "Unreadable message", "The broker client cannot read the message."),
-    ("tombstone", "No payload", "The message has no payload."),
+    (
+        "tombstone",
+        "No payload",
+        "The message has no payload. With Debezium, it can be all that compaction has left of a deletion.",
+    ),
     ("foreign", "Dead-lettered elsewhere", "The broker or another program dead-lettered the message."),
     ("too_old", "Not delivered in time", "The message exceeded the maximum age of its destination."),
     ("cancelled", "Cancelled", "An operator cancelled the message before it was delivered."),

@@ -83,7 +83,9 @@ async fn redrive_dead_letter(operator: &Operator, key: &DedupKey, actor: &Actor)
     let scope = Some(key.scope().as_str().to_owned());
     let selection =
         operator.select(&Filter { scope, letter: Some(dead_letter), ..Filter::default() }).await?;
-    Ok(operator.redrive(&selection, &RedriveOptions::default(), actor).await?.redrives)
+    // The message has had part of its effect, so it continues even if it has expired since.
+    let options = RedriveOptions { include_expired: true, ..RedriveOptions::default() };
+    Ok(operator.redrive(&selection, &options, actor).await?.redrives)
 }
 
 fn report(

@@ -20,7 +20,7 @@ use crate::text::{queue_scope, sanitize};
 pub(crate) const CONFLICT_ADVICE: &str = "A conflict's ID was already used for a message with different content: \
     its payload, type, address or envelope differs.\n\
     If it is a resend, as with reordered fields, archive it, and choose what must match with the consumer's \
-    `fingerprint` setting.\n\
+    `fingerprint` setting. If one event has several keys or topics, set `shared_across_origins`.\n\
     If it is a separate event, give the consumer an ID that tells the two apart before you redrive it, or assign one \
     with `redrive --dead-letter ID --as NEW_ID`.";
 

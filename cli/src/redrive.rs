@@ -239,7 +239,7 @@ async fn redrive(
         None => selection,
     };
     if args.call_again {
-        remove_old_doubts(&store.operator, &selection, &actor).await?;
+        remove_old_doubts(&store.operator, &selection, &options, &actor).await?;
     }
     output.started = store.operator.redrive(&selection, &options, &actor).await?;
     let Started { redrives: ids, resent, left, .. } = &output.started;
@@ -375,7 +375,10 @@ fn describe_preview(preview: &Preview, calls_again: bool) -> String {
             needs_id,
             "will run only if a worker now finds a new ID: the ID is missing or used by a different message",
         ),
-        (preview.expired, "will be skipped: the message has expired, and runs only with --include-expired"),
+        (
+            preview.expired,
+            "will be skipped: the message has expired, and runs only with --include-expired. If it holds its key, archive it",
+        ),
         (unreadable, "will be skipped: the dead letter can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),
         (gone, "will be skipped: someone else has just redriven or archived the dead letter"),

@@ -66,7 +66,10 @@ pub(super) async fn heading(
     let [next_step, discard] = DeadLetterAction::available_for(&params);
     let can_run = matches!(state, Redrivability::Ready | Redrivability::NeedsId | Redrivability::Archived);
     let steps = match &dead_letter.key {
-        Some(key) if state == Redrivability::Ready && dead_letter.reason == "parked" => {
+        Some(key)
+            if matches!(state, Redrivability::Ready | Redrivability::Expired)
+                && dead_letter.reason == "parked" =>
+        {
             context.operator().steps(key).await?
         }
         _ => Vec::new(),

@@ -1,9 +1,11 @@
 //! Converts a message from a dead-letter queue into a delivery for the store. Either Einmal or the broker may have
 //! dead-lettered it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use einmal::__private::with_route;
-use einmal::{Delivery, Scope};
+use einmal::{Delivery, Scope, Timestamp};
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable};
 
@@ -30,6 +32,8 @@ pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -
 
     let first_key = field(death, "routing-keys").and_then(|keys| keys.as_array()?.as_slice().first());
     let lossy = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    // In a dead letter of Einmal, the entry can come from a delay queue.
+    let expires_at = expiry(death.filter(|_| header(EXCHANGE).is_none()));
     let order_key = header(ORDER_HEADER).map_or_else(|| order_key.clone(), OrderKey::Header);
     // If another program has published the dead letter, its routing key only leads to the dead-letter queue.
     let has_route = header(EXCHANGE).is_some() || death.is_some();
@@ -43,7 +47,16 @@ pub(crate) fn read(raw: RawMessage, current_queue: &str, order_key: &OrderKey) -
         encode(&message, &split.map_or(raw.properties, |split| split.without_einmal_headers().join()));
     let source = scope.as_ref().map_or(current_queue, Scope::as_str);
     let dead_letter = delivery(source.into(), &order_key, message, raw.body.into()).with_original(original);
+    let dead_letter =
+        if expires_at.is_some() { dead_letter.with_expires_at(expires_at) } else { dead_letter };
     (if has_route { dead_letter } else { with_route(dead_letter, Bytes::new()) }, scope)
+}
+
+/// Returns the latest time at which the message has expired. The broker moves `expiration` into `x-death`.
+fn expiry(death: Option<&FieldTable>) -> Option<Timestamp> {
+    let ttl = Duration::from_millis(text(field(death, "original-expiration"))?.parse().ok()?);
+    let died_at = Timestamp::MIN.after(Duration::from_secs(field(death, "time")?.as_timestamp()?));
+    Some(if text(field(death, "reason"))? == "expired" { died_at } else { died_at.after(ttl) })
 }
 
 fn field<'a>(table: Option<&'a FieldTable>, name: &str) -> Option<&'a AMQPValue> {
@@ -88,6 +101,21 @@ mod tests {
 
     fn scope(headers: &[(&str, AMQPValue)], current_queue: &str) -> String {
         read(raw(headers), current_queue, &OrderKey::default()).1.unwrap().as_str().to_owned()
+    }
+
+    #[test]
+    fn message_that_the_broker_has_dead_lettered_keeps_its_expiry() {
+        for (reason, ttl, expected) in [
+            ("expired", Some("3000"), Some(100)),
+            ("rejected", Some("3000"), Some(103)),
+            ("expired", None, None),
+        ] {
+            let mut fields = vec![("reason", long_string(reason)), ("time", AMQPValue::Timestamp(100))];
+            fields.extend(ttl.map(|ttl| ("original-expiration", long_string(ttl))));
+            let deaths = AMQPValue::FieldArray(vec![AMQPValue::FieldTable(table(&fields))].into());
+            let (dead_letter, _) = read(raw(&[("x-death", deaths)]), "dlq", &OrderKey::default());
+            assert_eq!(dead_letter.expires_at().map(|at| at.since(Timestamp::MIN).as_secs()), expected);
+        }
     }
 
     #[test]

@@ -9,8 +9,6 @@ use crate::message::AmqpMessage;
 
 /// A `timestamp` from this value on is in milliseconds, as some publishers write it.
 const EARLIEST_IN_MILLIS: u64 = 1_000_000_000_000;
-/// How far past its expiry a message can arrive, through its time in transit and the skew between the clocks.
-const MAX_OVERDUE: Duration = Duration::from_secs(60);
 
 /// Counts the TTL of a message that has just arrived from its `timestamp`, or else from now.
 pub(super) fn apply(delivery: Delivery, clock: &dyn Clock) -> Delivery {
@@ -18,13 +16,10 @@ pub(super) fn apply(delivery: Delivery, clock: &dyn Clock) -> Delivery {
     let millis = properties.expiration().as_ref().and_then(|text| text.as_str().parse().ok());
     let Some(ttl) = millis.map(Duration::from_millis) else { return delivery };
     let now = clock.wall();
-    // The broker delivers no expired message, so a much older timestamp is an event's time, or comes from a wrong clock.
-    let is_plausible = |at: &Timestamp| *at < now && at.after(ttl).after(MAX_OVERDUE) > now;
-    match properties.timestamp().map(latest_time).filter(is_plausible) {
-        // It was still valid when the broker sent it, so it may run immediately.
-        Some(sent_at) if sent_at.after(ttl) <= now => with_ttl(delivery, now, Some(Duration::ZERO)),
-        sent_at => with_ttl(delivery, sent_at.unwrap_or(now), Some(ttl)),
-    }
+    // The broker delivers no expired message, so an older timestamp is an event's time, or comes from a wrong clock.
+    let is_plausible = |at: &Timestamp| *at < now && at.after(ttl) > now;
+    let sent_at = properties.timestamp().map(latest_time).filter(is_plausible);
+    with_ttl(delivery, sent_at.unwrap_or(now), Some(ttl))
 }
 
 /// Rounds up, so that no message expires early.

@@ -1,6 +1,6 @@
 //! Step 1: claims the keys of a batch in one call to the store.
 
-mod conflicts;
+pub(crate) mod conflicts;
 pub(super) mod lease;
 pub(super) mod renewal;
 pub(crate) mod single_write;

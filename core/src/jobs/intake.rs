@@ -8,6 +8,7 @@ use super::{Enqueued, Job, JobDecoder, JobError, JobLetters, JobWorker, Jobs, Wr
 use crate::cancellation::Stop;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::flow::claim::NoLease;
+use crate::flow::claim::conflicts::matching_fingerprint;
 use crate::flow::disposition::{Disposition, Unsettled};
 use crate::flow::{self, Flow, Message};
 use crate::health::IssueKind;
@@ -20,6 +21,7 @@ use crate::settings::Settings;
 use crate::store::local::LocalState;
 use crate::store::local::origins::{Arrival, StoredFeeds};
 use crate::store::queue::QueueName;
+use crate::store::system_tables::find;
 use crate::worker::reports::missing_keys::MissingKeys;
 use crate::worker::{Chosen, FinalResult, Worker};
 
@@ -192,7 +194,15 @@ impl JobIntake {
     ) -> Result<usize, Unsettled> {
         let (jobs, messages): (Vec<_>, Vec<_>) = identified.into_iter().unzip();
         let mut duplicates = 0;
-        for (message, enqueued) in messages.into_iter().zip(self.enqueue(jobs).await?) {
+        let results = self.enqueue(jobs.clone()).await?;
+        for ((message, job), mut enqueued) in messages.into_iter().zip(jobs).zip(results) {
+            // Another consumer of the scope may have stored the same message with its type or address.
+            if matches!(enqueued, Some(Enqueued::Conflict))
+                && let Some(stored) =
+                    matching_fingerprint(self.flow(), &message).await.map_err(Unsettled::Store)?
+            {
+                enqueued = self.enqueue(vec![job.compared_by(Some(stored))]).await?.pop().flatten();
+            }
             match enqueued {
                 None => oversized.push(message),
                 Some(Enqueued::New) => {}
@@ -244,17 +254,20 @@ impl JobIntake {
 
     /// Dead-letters a message that the adapter can't accept. `problem` completes "rejected because".
     ///
-    /// A payload that is larger than half of an embedded store's `max_bytes` is discarded.
+    /// A large payload is discarded if the dead letters would then take more than half of an embedded store's `max_bytes`.
     ///
     /// # Errors
     /// The same as for [`accept`](Self::accept).
     pub async fn reject(&self, delivery: Delivery, problem: &str) -> Result<(), Unsettled> {
         let bytes = delivery.payload().map_or(0, |payload| payload.len() as u64);
         if let Some(max_bytes) = self.max_bytes().filter(|_| bytes > LARGE_DEAD_LETTER) {
-            if bytes > max_bytes / PARTS_FOR_DEAD_LETTER {
+            let store = &self.worker.jobs().shared.store;
+            let counts = store.all_counts().await.map_err(Unsettled::Store)?;
+            // Dead letters don't drain, so waiting for their space would block all later messages permanently.
+            let retained = find(&counts, &self.flow().queue).map_or(0, |counts| counts.dead_bytes);
+            if retained.saturating_add(bytes) > max_bytes / PARTS_FOR_DEAD_LETTER {
                 return self.reject_without_payload(&delivery).await;
             }
-            let store = &self.worker.jobs().shared.store;
             let stats = store.call(store.stats()).await.map_err(Unsettled::Store)?;
             if stats.bytes_left.is_some_and(|left| bytes >= left) {
                 return Err(store_error(StoreErrorKind::Full, NO_SPACE));

@@ -226,7 +226,7 @@ impl Payload {
     /// Returns whether `stored` was made by the other rule, from different content. A store does not compare such
     /// fingerprints, and existing records of JSON jobs can have the hash of the bytes too.
     pub(super) fn conflicts_by_other_rule(&self, stored: &Fingerprint) -> bool {
-        let is_raw = stored.version() == Fingerprint::raw(None).version();
+        let is_raw = stored.is_comparable_with(Fingerprint::raw(None));
         is_raw == self.is_json && stored.conflicts_with(&self.fingerprint(!self.is_json))
             || stored.is_comparable_with(Fingerprint::for_unknown_rule(None))
                 && *stored != Fingerprint::for_unknown_rule(self.bytes.as_deref())

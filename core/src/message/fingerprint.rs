@@ -239,12 +239,8 @@ impl Fingerprint {
 
     /// Returns whether this is `content` with the context of `delivery`, wherever its ID was found.
     fn is_in_context_of(self, content: Self, delivery: &Delivery) -> bool {
-        // Only Kafka has a topic. A context without an address would match every route.
-        let addresses = [Some(Address::Whole), delivery.route().is_none().then_some(Address::Topic)];
-        addresses.into_iter().flatten().any(|address| {
-            let own = content.with_context(&Context::from_broker(delivery, address));
-            own.has_context() && own.version == self.version && !own.contradicts(&self)
-        })
+        let own = content.with_context(&Context::from_broker(delivery, Address::Whole));
+        own.has_context() && own.version == self.version && !own.contradicts(&self)
     }
 }
 

@@ -6,11 +6,12 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 
 use super::keys::{REFUSED_CLAIMED, REFUSED_PENDING};
+use super::redrive::candidate::has_expired;
 use super::steps::unless_damaged;
 use super::waiting_ids::retention_of_force;
 use super::{
-    Actor, DeadLetterInfo, DeadLetterKind, Decided, Operator, Preview, Redrivability, Result, Selection,
-    join_calls,
+    Actor, DeadLetterInfo, DeadLetterKind, Decided, Operator, Preview, Redrivability, RedriveOptions, Result,
+    Selection, join_calls,
 };
 use crate::claim::{Claim, ForceAnswer, Phase, Record, SettleAnswer, Stage, Transition};
 use crate::clock::Timestamp;
@@ -79,7 +80,12 @@ fn open_step(steps: &[StoredStep], name: &str) -> Result<StepValue, Decided> {
 ///
 /// # Errors
 /// When the store fails.
-pub async fn remove_old_doubts(operator: &Operator, selection: &Selection, actor: &Actor) -> Result<()> {
+pub async fn remove_old_doubts(
+    operator: &Operator,
+    selection: &Selection,
+    options: &RedriveOptions,
+    actor: &Actor,
+) -> Result<()> {
     let what = format!("the steps with old doubts of {}", selection.description());
     operator.record(actor, "call-again", what, selection.key.as_ref()).await?;
     let now = operator.call(operator.store.store_time()).await?;
@@ -91,6 +97,11 @@ pub async fn remove_old_doubts(operator: &Operator, selection: &Selection, actor
             for &number in batch {
                 let Some(row) = rows.seek(number).await? else { continue };
                 let (dead_letter, _) = operator.decode_row(queue, &row);
+                let is_expired =
+                    |delivery| has_expired(delivery, dead_letter.error.as_deref(), operator.now());
+                if !options.include_expired && dead_letter.delivery.as_ref().is_some_and(is_expired) {
+                    continue;
+                }
                 // Only its key and ID are needed, and a payload can be large.
                 calls.push(
                     operator.remove_old_doubts_of(DeadLetterInfo { delivery: None, ..dead_letter }, now),
@@ -118,6 +129,9 @@ impl Operator {
     ) -> Result<(), StoreError> {
         let Some(key) = &dead_letter.key else { return Ok(()) };
         let mut steps = self.readable_steps(key).await?;
+        if steps.iter().any(StoredStep::needs_operator) {
+            return Ok(());
+        }
         steps.retain(|step| has_old_doubt(step, now));
         if steps.is_empty() {
             return Ok(());

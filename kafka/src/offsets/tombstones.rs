@@ -7,6 +7,9 @@
 use einmal::__private::is_debezium_deletion;
 use einmal::Delivery;
 
+/// The retained record counts towards no limit. After a larger one, a gap causes a harmless dead letter.
+const MAX_RETAINED: usize = 64 << 10;
+
 /// What precedes the next record of one partition, during one assignment.
 #[derive(Debug, Default)]
 pub(super) struct Predecessor {
@@ -22,7 +25,9 @@ impl Predecessor {
     /// Records a new delivery, and returns whether it is a tombstone whose delete event may be missing. `expected` is the
     /// offset after the previous record, or `None` for the first.
     pub(super) fn receive(&mut self, delivery: &Delivery, offset: i64, expected: Option<i64>) -> bool {
-        let last = self.last.replace(delivery.clone());
+        let retained =
+            (delivery.key().is_some() && delivery.size() <= MAX_RETAINED).then(|| delivery.clone());
+        let last = std::mem::replace(&mut self.last, retained);
         if delivery.payload().is_some() || delivery.key().is_none() {
             return false;
         }

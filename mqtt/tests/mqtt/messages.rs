@@ -108,6 +108,7 @@ async fn dead_letter_keeps_up_to_16_mebibytes_unless_the_store_is_too_small() {
     for (max_bytes, sent, retained) in [
         (1 << 30, [2 * MIB, 17 * MIB, 16 * MIB], [0, 2 * MIB, 16 * MIB]),
         (20 << 20, [2 * MIB, 11 * MIB, 16 * MIB], [0, 0, 2 * MIB]),
+        (20 << 20, [8 * MIB; 3], [0, 0, 8 * MIB]),
     ] {
         let Some(server) = server("") else { return };
         let directory = tempfile::tempdir().unwrap();

@@ -64,6 +64,6 @@ fn ttl_counts_from_a_plausible_timestamp_and_otherwise_from_the_delivery() {
         }
     }
     let just_overdue = expires_at("58000", Some(sent)).unwrap();
-    assert!((before.after(SECOND)..=SystemClock.wall().after(SECOND)).contains(&just_overdue));
+    assert!((before.after(58 * SECOND)..=SystemClock.wall().after(58 * SECOND)).contains(&just_overdue));
     assert_eq!(expires_at("soon", None), None);
 }

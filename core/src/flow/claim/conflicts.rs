@@ -7,6 +7,7 @@ use super::{Claimed, NoLease, Subject, build_requests};
 use crate::claim::ClaimAnswer;
 use crate::error::StoreError;
 use crate::flow::{Flow, Message, Order};
+use crate::message::fingerprint::Fingerprint;
 use crate::store::Groups;
 
 type Response = Result<ClaimAnswer, StoreError>;
@@ -25,9 +26,10 @@ pub(super) async fn claim_again(
     let identified = subjects.iter().enumerate().filter(|(_, subject)| subject.dedup_key().is_some());
     for ((index, subject), response) in identified.zip(responses) {
         let (Ok(ClaimAnswer::Conflict), Some(message)) = (&*response, subject.message()) else { continue };
-        match adopt_stored_fingerprint(flow, message).await {
-            Ok(false) => continue,
-            Ok(true) => {
+        match matching_fingerprint(flow, message).await {
+            Ok(None) => continue,
+            Ok(Some(stored)) => {
+                message.adopt_fingerprint(stored);
                 let requests = build_requests(flow, &[*subject], Order::Any, 0);
                 let mut claimed = flow.client.claim(requests, || flow.pause.is_paused(), limit).await;
                 *response = claimed.pop().unwrap_or(Ok(ClaimAnswer::Behind));
@@ -41,16 +43,14 @@ pub(super) async fn claim_again(
     first_blocked
 }
 
-/// Returns whether the conflict of `message` is false.
-async fn adopt_stored_fingerprint(flow: &Flow, message: &Message) -> Result<bool, StoreError> {
-    let Some(identity) = message.identity() else { return Ok(false) };
-    let record = flow.client.get(&identity.key).await?;
-    let Some(stored) = record.and_then(|record| record.fingerprint) else { return Ok(false) };
-    if identity.fingerprints().any(|own| stored.contradicts(&own)) {
-        return Ok(false);
-    }
-    message.adopt_fingerprint(stored);
-    Ok(true)
+/// Returns the fingerprint of the message's record, if its conflict is false.
+pub(crate) async fn matching_fingerprint(
+    flow: &Flow,
+    message: &Message,
+) -> Result<Option<Fingerprint>, StoreError> {
+    let Some(identity) = message.identity() else { return Ok(None) };
+    let stored = flow.client.get(&identity.key).await?.and_then(|record| record.fingerprint);
+    Ok(stored.filter(|stored| !identity.fingerprints().any(|own| stored.contradicts(&own))))
 }
 
 fn stops_group(response: &Response) -> bool {

@@ -2,10 +2,10 @@
 //! and RabbitMQ, or the envelope of an event whose ID is its content.
 //!
 //! The result has the other form of its version, so every store and every release compares it with a fingerprint without
-//! a context by the first half of the digest. The second half has four fields, and this is a stored format:
+//! a context by the first half of the digest. The second half has a tag and four fields, and this is a stored format:
 //!
 //! ```text
-//! TAG, hash of the fingerprint without a context, hash of the type, hash of the address or the envelope
+//! TAG, hash of the fingerprint without a context, of the type, of the topic or envelope, of the key or route
 //! ```
 //!
 //! A store compares the second half as a whole. That is too strict if a duplicate lacks a field, as after a resend through
@@ -22,17 +22,19 @@ use crate::message::format::Event;
 use crate::message::payload;
 
 /// The hashes are short, because they only tell apart messages that have the same ID and the same payload.
-type Field = [u8; 4];
+type Field = [u8; 3];
 
-const TAG: Field = *b"\xc0ctx";
-const ABSENT: Field = [0; 4];
+const TAG: [u8; 4] = *b"\xc0ctx";
+const ABSENT: Field = [0; 3];
 
 /// The parts of a message that count besides its payload.
 #[derive(Clone, Debug, Default)]
 pub(in crate::message) struct Context<'a> {
     event_type: Option<&'a [u8]>,
-    /// The parts of the address, or the envelope.
-    place: Vec<Bytes>,
+    /// The topic or the envelope.
+    place: Option<Bytes>,
+    /// The record key or the route.
+    key: Option<&'a Bytes>,
 }
 
 /// How much of a message's address counts.
@@ -54,13 +56,10 @@ impl<'a> Context<'a> {
         let decoded_type = delivery.event().and_then(Event::event_type).map(str::as_bytes);
         let event_type = event_type::in_header(delivery).map(|[_, name]| name);
         let event_type = event_type.filter(|name| Some(*name) != decoded_type);
-        let place = match (delivery.route(), address) {
-            (Some(route), Address::Whole) if !route.is_empty() => vec![route.clone()],
-            (Some(_), _) | (None, Address::None) => Vec::new(),
-            (None, Address::Topic) => vec![topic(delivery)],
-            (None, Address::Whole) => [topic(delivery)].into_iter().chain(delivery.key().cloned()).collect(),
-        };
-        Self { event_type, place }
+        let place = (delivery.route().is_none() && address != Address::None).then(|| topic(delivery));
+        let key =
+            delivery.route().or(delivery.key()).filter(|key| address == Address::Whole && !key.is_empty());
+        Self { event_type, place, key }
     }
 
     /// Returns the envelope of an event in a list, if it is known.
@@ -72,11 +71,11 @@ impl<'a> Context<'a> {
         };
         let json = payload::without_mark(&envelope);
         let canonical = canonicalize(json, leave_out, &Canonicalizer::new(ExactNumbers::Wide));
-        Self { event_type: None, place: vec![canonical.unwrap_or(envelope).into()] }
+        Self { place: Some(canonical.unwrap_or(envelope).into()), ..Self::default() }
     }
 
     pub(in crate::message) fn is_empty(&self) -> bool {
-        self.event_type.is_none() && self.place.is_empty()
+        self.event_type.is_none() && self.place.is_none() && self.key.is_none()
     }
 }
 
@@ -84,6 +83,15 @@ impl<'a> Context<'a> {
 fn topic(record: &Delivery) -> Bytes {
     let original = record.header("einmal-topic").last().flatten().cloned();
     original.unwrap_or_else(|| Bytes::copy_from_slice(record.position().source().as_bytes()))
+}
+
+impl Delivery {
+    /// Returns whether the two messages have different type headers or addresses.
+    pub(crate) fn has_other_context_than(&self, other: &Self) -> bool {
+        let of =
+            |delivery| Fingerprint::raw(None).with_context(&Context::from_broker(delivery, Address::Whole));
+        of(self).contradicts(&of(other))
+    }
 }
 
 impl FingerprintPolicy {
@@ -98,29 +106,23 @@ impl Fingerprint {
             return self;
         }
         let fields = [
-            TAG,
-            self.hash_field(&[self.digest]),
-            self.hash_field(context.event_type.as_slice()),
-            self.hash_field(&context.place),
+            self.hash_field(Some(&self.digest)),
+            self.hash_field(context.event_type),
+            self.hash_field(context.place.as_deref()),
+            self.hash_field(context.key.map(Bytes::as_ref)),
         ];
         let second_half = self.digest.iter_mut().skip(HALF_DIGEST_LEN);
-        for (byte, new) in second_half.zip(fields.as_flattened()) {
+        for (byte, new) in second_half.zip(TAG.iter().chain(fields.as_flattened())) {
             *byte = *new;
         }
         Self { version: self.version ^ Self::EXACT, ..self }
     }
 
     /// The hash depends on the payload too, so that no pair of types or addresses always collides.
-    fn hash_field(&self, parts: &[impl AsRef<[u8]>]) -> Field {
-        if parts.is_empty() {
-            return ABSENT;
-        }
-        let mut hash = Sha256::new().chain_update(self.first_half());
-        for part in parts.iter().map(AsRef::as_ref) {
-            hash.update((part.len() as u64).to_be_bytes());
-            hash.update(part);
-        }
-        let digest: [u8; 32] = hash.finalize().into();
+    fn hash_field(&self, part: Option<&[u8]>) -> Field {
+        let Some(part) = part else { return ABSENT };
+        let digest: [u8; 32] =
+            Sha256::new().chain_update(self.first_half()).chain_update(part).finalize().into();
         digest.first_chunk().copied().unwrap_or_default()
     }
 

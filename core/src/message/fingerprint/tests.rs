@@ -69,8 +69,22 @@ fn fingerprint_with_a_context_matches_its_golden_value() {
     let fingerprint = plain.with_context(&Context::from_broker(&record, Address::Whole));
     assert_eq!(
         (fingerprint.version, crate::dead_letter::hex(&fingerprint.digest).as_str()),
-        (33, "e6a9d8dbd2b2941a6b6c47bf7910f0a6c06374786ef79cb108e8e89b815c7807")
+        (33, "e6a9d8dbd2b2941a6b6c47bf7910f0a6c063747856a0e67e1b02e06ce5573d83")
     );
+}
+
+#[test]
+fn record_key_counts_only_if_both_messages_have_one() {
+    let of = |topic: &str, key: &'static str, address| {
+        let record =
+            Delivery::new(crate::Position::in_log(topic, 0, 7), Some("{}".into())).with_key(Some(key.into()));
+        Fingerprint::raw(Some(b"{}")).with_context(&Context::from_broker(&record, address))
+    };
+    let stored = of("orders", "7", Address::Whole);
+    assert!(!stored.contradicts(&of("orders", "8", Address::Topic)));
+    assert!(!stored.contradicts(&of("orders", "", Address::Whole)));
+    assert!(stored.contradicts(&of("orders", "8", Address::Whole)));
+    assert!(stored.contradicts(&of("refunds", "7", Address::Topic)));
 }
 
 #[test]

@@ -104,7 +104,7 @@ pub(super) fn decide_operation(key: &DedupKey, id: Option<&str>, record: &Record
 }
 
 /// Returns whether a dead letter's message has expired. Its `error` counts too, because a worker's date can differ.
-pub(super) fn has_expired(delivery: &Delivery, error: Option<&str>, now: Timestamp) -> bool {
+pub(in crate::operator) fn has_expired(delivery: &Delivery, error: Option<&str>, now: Timestamp) -> bool {
     delivery.expires_at().is_some_and(|at| at <= now || error.is_some_and(|error| error.contains(EXPIRED)))
 }
 
@@ -333,8 +333,11 @@ impl Candidate {
                 let payload = other.delivery.as_ref().map(Delivery::payload);
                 // An operator has replaced the payload, and this is the original.
                 let is_original = other.is_archived && own_id.as_ref() == Some(&other.id);
+                let has_other_context =
+                    |other: &Delivery| other.has_other_context_than(&self.stored.delivery);
                 other.kind == DeadLetterKind::Operation
-                    && payload != Some(self.stored.delivery.payload())
+                    && (payload != Some(self.stored.delivery.payload())
+                        || other.delivery.as_ref().is_some_and(has_other_context))
                     && !is_original
             };
             match Box::pin(operator.dead_letters_of(&self.key)).await {

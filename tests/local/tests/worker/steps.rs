@@ -55,8 +55,9 @@ fn fail_first_attempt(context: &Context) -> Handled {
 
 impl Fixture {
     fn settings(&self) -> Settings {
-        let one_day =
-            einmal::Policy::builder().retention(std::time::Duration::from_hours(24)).build().unwrap();
+        let one_day = einmal::Policy::builder().retention(std::time::Duration::from_hours(24));
+        // With the default lifetime, this retention would make every call cost a second write.
+        let one_day = one_day.key_lifetime(std::time::Duration::from_hours(12)).build().unwrap();
         outbox::outbox_settings(&self.clock)
             .policy(one_day)
             .dead_letters(self.dead_letters.clone())

@@ -182,7 +182,11 @@ impl Call<'_> {
         let doubts = state.doubts.get_or_insert_default();
         let is_first_use = doubts.dates.is_none();
         let dates = *doubts.dates.get_or_insert(Dates { first_attempt, now, read_at });
-        if is_first_use && now.since(first_attempt) > leases.policy.key_lifetime() / LIFETIME_PARTS {
+        let lifetime = leases.policy.key_lifetime();
+        let is_late = now.since(first_attempt) > lifetime / LIFETIME_PARTS;
+        // Only the record would tell of a crash, and on a route it expires about when the key does.
+        let expires_soon = self.steps.held.claim.rules.retention / 2 < lifetime;
+        if is_first_use && (is_late || expires_soon) {
             state.record_calls_in_advance();
         }
         Ok(dates)

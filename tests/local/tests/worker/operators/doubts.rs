@@ -70,9 +70,14 @@ async fn redrive_previews_old_doubts_and_calls_again_only_where_the_operator_all
         assert!(fixture.effects.lines().is_empty());
 
         let only_a = Filter { ids: vec!["a".to_owned()], ..Filter::default() };
-        remove_old_doubts(&fixture.operator, &fixture.operator.select(&only_a).await.unwrap(), &ada())
-            .await
-            .unwrap();
+        remove_old_doubts(
+            &fixture.operator,
+            &fixture.operator.select(&only_a).await.unwrap(),
+            &einmal::operator::RedriveOptions::default(),
+            &ada(),
+        )
+        .await
+        .unwrap();
         assert_eq!(fixture.operator.audit(1).await.unwrap()[0].action, "call-again");
         assert_eq!(
             fixture.operator.decide(&key("b"), Decision::Force(HOUR), &ada()).await.unwrap(),
@@ -87,7 +92,14 @@ async fn redrive_previews_old_doubts_and_calls_again_only_where_the_operator_all
 #[tokio::test]
 async fn calling_again_leaves_a_young_doubt_its_date() {
     let fixture = Fixture::with_doubts(&["a"]).await;
-    remove_old_doubts(&fixture.operator, &fixture.select_all().await, &ada()).await.unwrap();
+    remove_old_doubts(
+        &fixture.operator,
+        &fixture.select_all().await,
+        &einmal::operator::RedriveOptions::default(),
+        &ada(),
+    )
+    .await
+    .unwrap();
     fixture.skip_hours(24).await;
     assert_eq!(fixture.preview_doubts().await, (0, 1));
 }

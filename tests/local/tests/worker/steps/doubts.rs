@@ -250,6 +250,22 @@ async fn claim_expires_if_the_doubt_of_its_dropped_call_cannot_be_stored() {
     assert!(test.is_parked_at("charge").await);
 }
 
+/// A route's record, which alone would tell of the crash, has expired by then.
+#[tokio::test]
+async fn crash_leaves_a_doubt_that_outlives_a_short_retention() {
+    let [test, _] = fixtures();
+    let one_day = einmal::Policy::builder().retention(24 * HOUR).build().unwrap();
+    let charge = async |steps| test.call_with_key(steps, "charge").await;
+    test.gates.close("charge");
+    tokio::select! {
+        error = test.attempt_with(test.lasting_settings().policy(one_day), None, charge) => panic!("{error:?}"),
+        () = test.journal.wait_count("charge", 1) => {}
+    }
+    test.gates.open("charge");
+    test.clock.advance(26 * HOUR);
+    assert!(test.is_parked_at("charge").await);
+}
+
 #[tokio::test]
 async fn crash_puts_all_concurrent_steps_in_doubt() {
     let [test, _] = fixtures();
