@@ -48,7 +48,7 @@ pub trait Source: Adapter<Letters: Send> + Send + 'static {
         None
     }
 
-    /// Returns whether the broker drops messages while the consumer is away.
+    /// Returns whether the broker drops messages while the consumer is disconnected.
     #[doc(hidden)]
     fn must_keep_running(&self) -> bool {
         false

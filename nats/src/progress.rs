@@ -40,10 +40,12 @@ impl Log for NatsLog {
     }
 
     fn describe_reset(&self, positions: &[Position]) -> String {
+        let NatsConfig { stream, consumer, .. } = &self.0;
+        let start = positions.iter().filter_map(Position::offset).max().unwrap_or_default();
         format!(
-            "The consumer was deleted or recreated. To restore its position, stop all its workers, and recreate it with \
-             the start sequence {0} (`nats consumer add --pull --ack explicit --deliver {0}`)",
-            positions.iter().filter_map(Position::offset).max().unwrap_or_default()
+            "The consumer was deleted or recreated. To restore its position, stop all its workers, delete it, and \
+             recreate it with its other settings and the start sequence {start} (`nats consumer add {stream} {consumer} \
+             --pull --ack explicit --deliver {start}`)"
         )
     }
 

@@ -55,7 +55,7 @@ pub(crate) struct Wiring {
     pub(crate) local: LocalState,
     /// The checks that must pass before any part starts.
     pub(crate) checks: Vec<Part>,
-    /// Whether the service has a consumer whose broker drops messages while it is away.
+    /// Whether the service has a consumer whose broker drops messages while it is disconnected.
     pub(crate) must_keep_running: Arc<AtomicBool>,
     pub(crate) variables: Variables,
     pub(crate) outbox: Option<Outbox>,

@@ -64,7 +64,8 @@ pub(super) fn print(groups: &[Group], max_groups: usize, is_archive: bool) -> Re
         }
         if groups.iter().any(|group| group.reason == "parked") {
             errln!(
-                "A message that was parked at a step that must not repeat is parked again, unless you force its ID first."
+                "A message whose step has an unknown effect is parked again, until you settle the step as `einmal get` \
+                 shows. An expired message is redriven only with --include-expired."
             );
         }
     }

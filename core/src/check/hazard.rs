@@ -145,8 +145,11 @@ impl Confirmations {
             return Ok(());
         }
         let is_outdated = self.0.iter().any(|value| value.is_for(hazard.kind, &hazard.name));
-        let note =
-            if is_outdated { ". The value that is set now has a date that is not valid today" } else { "" };
+        let note = match (is_outdated, self.0.is_empty()) {
+            (true, _) => ". The value that is set now has a date that is not valid today",
+            (false, false) => ". The value that is set now has another kind or name",
+            (false, true) => "",
+        };
         Err(hazard.describe(now) + note)
     }
 }
@@ -194,6 +197,7 @@ mod tests {
             assert_eq!(check(values, "ledger").is_ok(), is_confirmed, "{values}");
         }
         assert!(check("new-scope:ledger:2027-01-01", "ledger").unwrap_err().contains("not valid today"));
+        assert!(check("new-scope:books:2027-01-05", "ledger").unwrap_err().contains("another kind or name"));
     }
 
     #[test]

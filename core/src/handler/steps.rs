@@ -109,7 +109,8 @@ impl Steps {
     ///   does not end an earlier doubt. A timeout, a panic or a shutdown during the call leaves a doubt too.
     /// - After a crash, the next unfinished step is in doubt, at the earliest since the message's first attempt.
     ///
-    /// Storing a doubt costs a write. So does a call after a crash, or more than about an hour after the first attempt.
+    /// Storing a doubt costs a write. So does a call after a crash, more than about an hour after the first attempt, in
+    /// work without a message, such as a route, or under a retention of less than twice the key's lifetime.
     ///
     /// # Errors
     /// When `work` fails, the store fails, or a [rule](Self#rules) is broken. Return the error from the handler.

@@ -89,8 +89,8 @@ pub(super) fn retention(stream: &Stream, outcomes: Duration) -> Finding {
         None => "forever".to_owned(),
     };
     let text = format!(
-        "can keep messages {time}, but their outcomes are retained for {}, so a recreated consumer runs older \
-         messages again",
+        "can keep messages {time}, but their outcomes are retained for {}, so a recreated consumer stops at \
+         older messages, or runs them again if that is confirmed",
         in_units(outcomes)
     );
     let fix = "give the worker's policy a longer retention, or the stream a shorter MaxAge";

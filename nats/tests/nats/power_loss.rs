@@ -44,6 +44,12 @@ impl Incident {
         let nats = Nats::start("").await?;
         nats.replace_stream(json!({ "retention": retention })).await;
         nats.create_consumer(json!({ "max_ack_pending": 777 })).await;
+        if retention == "interest" {
+            // The stream would otherwise be empty, and leave no gap.
+            let idle = json!({ "durable_name": "idle", "ack_policy": "explicit" });
+            let request = json!({ "stream_name": "orders", "config": idle });
+            nats.api("CONSUMER.DURABLE.CREATE.orders.idle", request).await;
+        }
         let files = nats.server.folder().join("jetstream/$G/streams/orders/msgs");
         let synced = tempfile::tempdir().unwrap();
         let folder = tempfile::tempdir().unwrap();
@@ -154,7 +160,8 @@ async fn new_consumer_of_other_subjects_is_no_rename() {
         let running = Running::start(builder(config).build(store.clone(), runs.counter()).unwrap());
         if is_refused {
             let error = format!("{:#}", running.end().await.unwrap_err());
-            assert!(error.contains(r#""orders.a" and "orders.b""#), "{error}");
+            assert!(error.contains(r#""orders.a" and "orders.b" have"#), "{error}");
+            assert!(!error.contains(".scope(\""), "it may be the scope of another consumer: {error}");
         } else {
             running.until("the run", || Ok(runs.ids() == 1)).await.unwrap();
             running.stop().await.unwrap();

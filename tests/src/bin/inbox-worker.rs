@@ -148,6 +148,8 @@ async fn consume(config: &Arc<Config>, consumer: &Consumer, shutdown: Cancellati
             client.set("bootstrap.servers", brokers).set("group.id", group);
             client.set("group.instance.id", instance.to_string());
             let builder = KafkaWorker::builder(KafkaConfig::builder(client).topics([topic]).build()?);
+            // A test sends the same messages to two topics, so that two workers race for them.
+            let builder = builder.identify(einmal::Identify::default().shared_across_origins());
             handler.build(builder, store)?.run(shutdown).await?;
         }
         Source::RabbitMq { address, queue } => {

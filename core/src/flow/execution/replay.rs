@@ -26,7 +26,7 @@ use crate::message::delivery::{Delivery, Position};
 use crate::store::positions::{self, LogPosition};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
-/// The time between two writes of the position, and for which a read of it is cached.
+/// The longest time between two writes of the position, and for which a read of it is cached.
 const INTERVAL: Duration = Duration::from_secs(60);
 /// How long the last write may delay a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -84,7 +84,8 @@ impl ReplayGuard {
             if self.save(flow).await.is_err_and(|error| error.is_retryable()) {
                 self.has_unsaved.notify_one();
             }
-            flow.clock.sleep(INTERVAL).await;
+            // The position must be stored before the IDs below it expire.
+            flow.clock.sleep(INTERVAL.min(flow.policy.rules().retention / 4)).await;
         }
     }
 

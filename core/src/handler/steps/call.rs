@@ -424,7 +424,7 @@ impl<'a> Call<'a> {
     pub(super) fn undecodable(&self, error: &serde_json::Error, type_name: &str) -> StepError {
         self.park(&format!(
             "has run, but its result can't be decoded as `{type_name}` (at byte {}): make that type accept the stored \
-             JSON, and redrive the message",
+             JSON, or repeat `einmal complete-step` if that has stored it, and redrive the message",
             error.column()
         ))
     }

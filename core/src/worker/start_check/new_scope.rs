@@ -197,17 +197,21 @@ fn names(scopes: &BTreeSet<String>) -> String {
 }
 
 fn new_scope(scope: &str, LogSource { name, .. }: &LogSource, others: &BTreeSet<String>) -> Hazard {
-    let previous = others.first().map_or("", String::as_str);
+    // With another consumer's scope, this one would skip the messages that the other has handled.
+    let (verb, scope_setting) = match Vec::from_iter(others).as_slice() {
+        [previous] => ("has", format!("`.scope({previous:?})`")),
+        _ => ("have", "`.scope` to its own previous scope, never to another consumer's,".to_owned()),
+    };
     Hazard {
         kind: HazardKind::NewScope,
         name: scope.to_owned(),
         found: format!(
-            "the scope {scope:?} is new, and would read {name:?} from its beginning, although {} has consumed it. \
+            "the scope {scope:?} is new, and would read {name:?} from its beginning, although {} {verb} consumed it. \
              Scopes share no outcomes, so each of those messages would run again",
             names(others)
         ),
         repair: format!(
-            "If you renamed this consumer or its group, restore its name, or set `.scope({previous:?})` and copy the old \
+            "If you renamed this consumer or its group, restore its name, or set {scope_setting} and copy the old \
              position. To rebuild a projection, set `rebuilds`. A second, independent consumer needs the confirmation"
         ),
     }

@@ -95,7 +95,9 @@ impl<S: TransactionalStore<Tx: Sql>> BatchTxHandler<S> for Ledger {
 pub(crate) fn settings(shared_tx: usize) -> Settings {
     let backoff = Backoff { initial: Duration::ZERO, ..Backoff::default() };
     let policy = Policy::builder().backoff(backoff).shared_tx(shared_tx).batch(100, Duration::ZERO);
-    Settings::new(Scope::new("scope").unwrap()).policy(policy.build().unwrap())
+    // `run_worker` uses a new topic each time.
+    let identify = einmal::Identify::default().shared_across_origins();
+    Settings::new(Scope::new("scope").unwrap()).identify(identify).policy(policy.build().unwrap())
 }
 
 /// Runs a worker on the space-separated `ids` until all messages are settled.

@@ -22,7 +22,7 @@ fn refused(setup: &Setup, text: &str) -> String {
     let [_, log] = [(); 2].map(|()| {
         let log = Replica::spawn(setup).until_failed();
         assert!(log.contains(text), "{log}");
-        for harm in ["handled ", "ready=true", "waiting for partitions", "created the consumer"] {
+        for harm in ["\nhandled ", "ready=true", "waiting for partitions", "created the consumer"] {
             assert!(!log.contains(harm), "{harm:?} is in {log}");
         }
         log
@@ -104,19 +104,22 @@ pub(super) async fn replaced_store(site: &mut Site) {
 
 pub(super) async fn changed_id_rule(site: &mut Site) {
     const CHANGE: &str = "from the field `/id`, and now takes them from the header `id`";
+    let changed = Setup { choices: vec![IdHeader], ..site.setup.clone() };
+    // An MQTT consumer only warns.
+    if site.setup.broker.0 == Broker::Mqtt {
+        site.run(&[]).await.stop_with(&[]);
+        let mut replica = Replica::start(&changed);
+        site.send().await;
+        return replica.until(CHANGE);
+    }
+
     // This rule finds no ID, so replacing it is no change.
     let mut wrong = site.start(&[IdHeader]);
     site.send().await;
     wrong.until("dead letter published");
     wrong.stop();
-    site.run(&[]).await.stop();
+    site.run(&[]).await.stop_with(&[]);
 
-    let changed = Setup { choices: vec![IdHeader], ..site.setup.clone() };
-    if site.setup.broker.0 == Broker::Mqtt {
-        let mut replica = Replica::start(&changed);
-        site.send().await;
-        return replica.until(CHANGE);
-    }
     let log = refused(&changed, CHANGE);
     Replica::start(&Setup { accept: confirmation(&log), ..changed.clone() }).stop_with(&[]);
     // Replicas of both versions can restart.

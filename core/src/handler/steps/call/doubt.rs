@@ -184,9 +184,11 @@ impl Call<'_> {
         let dates = *doubts.dates.get_or_insert(Dates { first_attempt, now, read_at });
         let lifetime = leases.policy.key_lifetime();
         let is_late = now.since(first_attempt) > lifetime / LIFETIME_PARTS;
-        // Only the record would tell of a crash, and on a route it expires about when the key does.
-        let expires_soon = self.steps.held.claim.rules.retention / 2 < lifetime;
-        if is_first_use && (is_late || expires_soon) {
+        // Only the record would tell of a crash. It can expire about when the key does, and it counts no interruptions
+        // of work without a message, such as a route's.
+        let HeldClaim { claim, position, .. } = &*self.steps.held;
+        let hides_crash = position.is_none() || claim.rules.retention / 2 < lifetime;
+        if is_first_use && (is_late || hides_crash) {
             state.record_calls_in_advance();
         }
         Ok(dates)

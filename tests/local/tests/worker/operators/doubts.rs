@@ -66,14 +66,16 @@ async fn redrive_previews_old_doubts_and_calls_again_only_where_the_operator_all
         assert_eq!(fixture.preview_doubts().await, (3, 0));
         fixture.skip_hours(hours).await;
         assert_eq!(fixture.preview_doubts().await, (0, 3));
-        assert_eq!(fixture.redrive_all().await.counts.failed, 3);
+        let never_halts = RedriveOptions { max_failed: 100, ..RedriveOptions::default() };
+        let redrive = fixture.start_redrive(&fixture.select_all().await, never_halts).await;
+        assert_eq!(fixture.wait_for_end(&redrive).await.counts.failed, 3);
         assert!(fixture.effects.lines().is_empty());
 
         let only_a = Filter { ids: vec!["a".to_owned()], ..Filter::default() };
         remove_old_doubts(
             &fixture.operator,
             &fixture.operator.select(&only_a).await.unwrap(),
-            &einmal::operator::RedriveOptions::default(),
+            &RedriveOptions::default(),
             &ada(),
         )
         .await
@@ -92,14 +94,9 @@ async fn redrive_previews_old_doubts_and_calls_again_only_where_the_operator_all
 #[tokio::test]
 async fn calling_again_leaves_a_young_doubt_its_date() {
     let fixture = Fixture::with_doubts(&["a"]).await;
-    remove_old_doubts(
-        &fixture.operator,
-        &fixture.select_all().await,
-        &einmal::operator::RedriveOptions::default(),
-        &ada(),
-    )
-    .await
-    .unwrap();
+    remove_old_doubts(&fixture.operator, &fixture.select_all().await, &RedriveOptions::default(), &ada())
+        .await
+        .unwrap();
     fixture.skip_hours(24).await;
     assert_eq!(fixture.preview_doubts().await, (0, 1));
 }

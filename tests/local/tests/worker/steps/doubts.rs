@@ -68,6 +68,16 @@ impl Fixture {
         self.clock.advance(LEASE);
     }
 
+    /// Delivers a message, and kills its worker in the call `name`.
+    async fn kill_in(&self, name: &str, mut running: RunningWorker) {
+        self.gates.close(name);
+        running.source.push(delivery(0, "a"));
+        self.journal.wait_count(name, 1).await;
+        running.kill().await;
+        run_until_idle().await;
+        self.gates.open(name);
+    }
+
     async fn is_parked_at(&self, name: &str) -> bool {
         let calls = self.journal.count(name);
         let error = self.attempt(async |steps| self.call_with_key(steps, name).await).await;
@@ -142,14 +152,8 @@ async fn downtime_of_an_embedded_store_ages_a_doubt() {
         SledStore::open(config).await.unwrap()
     };
     let store = open().await;
-    let mut running = test.start_lasting(store.clone(), reserve_and_charge);
-    test.gates.close("charge");
-    running.source.push(delivery(0, "a"));
-    test.journal.wait_count("charge", 1).await;
-    running.kill().await;
-    run_until_idle().await;
+    test.kill_in("charge", test.start_lasting(store.clone(), reserve_and_charge)).await;
     store.close().await.unwrap();
-    test.gates.open("charge");
 
     test.clock.step_wall(26 * 3600);
     let mut running = test.start_lasting(open().await, reserve_and_charge);
@@ -159,7 +163,8 @@ async fn downtime_of_an_embedded_store_ages_a_doubt() {
 
 #[tokio::test]
 async fn error_leaves_a_doubt_only_if_its_call_may_have_had_an_effect() {
-    let cases: [(fn(Step) -> Failure, bool); 7] = [
+    type Fail = fn(Step) -> Failure;
+    let cases: [(Fail, bool); 7] = [
         (timeout, true),
         (|step| with_key(&step, Failure::retry_after(SECOND)), true),
         (|_| Failure::retry("no key was sent"), false),
@@ -250,18 +255,16 @@ async fn claim_expires_if_the_doubt_of_its_dropped_call_cannot_be_stored() {
     assert!(test.is_parked_at("charge").await);
 }
 
-/// A route's record, which alone would tell of the crash, has expired by then.
+/// The record, which alone would tell of the crash, has expired by then.
 #[tokio::test]
 async fn crash_leaves_a_doubt_that_outlives_a_short_retention() {
     let [test, _] = fixtures();
-    let one_day = einmal::Policy::builder().retention(24 * HOUR).build().unwrap();
-    let charge = async |steps| test.call_with_key(steps, "charge").await;
-    test.gates.close("charge");
-    tokio::select! {
-        error = test.attempt_with(test.lasting_settings().policy(one_day), None, charge) => panic!("{error:?}"),
-        () = test.journal.wait_count("charge", 1) => {}
-    }
-    test.gates.open("charge");
+    let one_day = Policy::builder().retention(24 * HOUR).build().unwrap();
+    let shared = test.clone();
+    let handler: BoxedHandler = Box::new(move |context| reserve_and_charge(context, shared.clone()).boxed());
+    let running =
+        start(test.store.clone(), handler, test.lasting_settings().policy(one_day), config(test.lanes));
+    test.kill_in("charge", running).await;
     test.clock.advance(26 * HOUR);
     assert!(test.is_parked_at("charge").await);
 }
@@ -269,15 +272,15 @@ async fn crash_leaves_a_doubt_that_outlives_a_short_retention() {
 #[tokio::test]
 async fn crash_puts_all_concurrent_steps_in_doubt() {
     let [test, _] = fixtures();
-    let both = async |steps: Steps| {
+    let both = async |context: Context, test: Fixture| {
         let (first, second) =
-            tokio::join!(test.call_with_key(steps.clone(), "x"), test.call_with_key(steps, "y"));
+            tokio::join!(test.call_with_key(context.steps(), "x"), test.call_with_key(context.steps(), "y"));
         first.and(second)
     };
     test.gates.close("x");
-    test.crash_in("y", both).await;
+    test.kill_in("y", test.start_lasting(test.store.clone(), both)).await;
     test.clock.advance(24 * HOUR);
-    assert!(test.attempt(both).await.is_some());
+    test.deliver(test.start_lasting(test.store.clone(), both), delivery(0, "a")).await;
     assert_eq!(test.steps_in_doubt().await, ["x", "y"]);
 }
 
