@@ -8,7 +8,8 @@ use std::time::Duration;
 use einmal::check::Finding;
 use einmal::{Policy, SledConfig, SledStore};
 use einmal_nats::{NatsConfig, NatsConfigBuilder, NatsWorker, check};
-use einmal_tests::running::{Running, Runs, until};
+use einmal_services::wait::until_async;
+use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT, until};
 use serde_json::{Value, json};
 
 use crate::cluster::proxy;
@@ -44,12 +45,6 @@ impl Incident {
         let nats = Nats::start("").await?;
         nats.replace_stream(json!({ "retention": retention })).await;
         nats.create_consumer(json!({ "max_ack_pending": 777 })).await;
-        if retention == "interest" {
-            // The stream would otherwise be empty, and leave no gap.
-            let idle = json!({ "durable_name": "idle", "ack_policy": "explicit" });
-            let request = json!({ "stream_name": "orders", "config": idle });
-            nats.api("CONSUMER.DURABLE.CREATE.orders.idle", request).await;
-        }
         let files = nats.server.folder().join("jetstream/$G/streams/orders/msgs");
         let synced = tempfile::tempdir().unwrap();
         let folder = tempfile::tempdir().unwrap();
@@ -58,14 +53,12 @@ impl Incident {
 
         this.nats.send_numbered(0..60).await;
         this.time = this.nats.api("STREAM.INFO.orders", Value::Null).await["state"]["last_ts"].take();
-        this.handle_all().await;
-        this.nats.server.stop().unwrap();
+        this.handle_and_stop_server(60).await;
         copy_files(&files, synced.path());
         this.nats.restart().await;
 
         this.nats.send_numbered(60..100).await;
-        this.handle_all().await;
-        this.nats.server.stop().unwrap();
+        this.handle_and_stop_server(100).await;
         copy_files(synced.path(), &files);
         this.nats.restart().await;
         this.nats.send_numbered(100..110).await;
@@ -80,10 +73,23 @@ impl Incident {
         self.start_with(self.nats.config())
     }
 
-    async fn handle_all(&self) {
-        let running = self.start();
-        self.nats.until_settled().await;
-        running.stop().await.unwrap();
+    /// Handles the messages up to `end`, and stops the server with that position in the consumer's file.
+    ///
+    /// The server updates its count of pending messages and that file in the background, so only a restart shows that
+    /// the position is stored.
+    async fn handle_and_stop_server(&mut self, end: u64) {
+        while self.ack_floor().await != end {
+            let running = self.start();
+            until_async("the acknowledgements", WAIT_TIMEOUT, async || self.ack_floor().await == end).await;
+            running.stop().await.unwrap();
+            self.nats.server.stop().unwrap();
+            self.nats.restart().await;
+        }
+        self.nats.server.stop().unwrap();
+    }
+
+    async fn ack_floor(&self) -> u64 {
+        self.nats.consumer().await["ack_floor"]["stream_seq"].as_u64().unwrap()
     }
 
     /// Returns whether the server has the fault. NATS 2.14 repairs the consumer itself.
@@ -136,12 +142,15 @@ async fn declared_consumer_past_the_end_is_recreated_by_one_of_two_replicas() {
     }
 }
 
-/// Deleting the consumer would delete the messages that it has not read.
+/// Deleting the consumer would delete the messages that it has not read. A proxy reports the retention, because a
+/// server that restarts with it sometimes removes the gap together with the acknowledged messages.
 #[tokio::test]
 async fn declared_consumer_with_interest_retention_is_not_recreated() {
-    let Some(incident) = Incident::new("interest").await else { return };
+    let Some(incident) = Incident::new("limits").await else { return };
     if incident.skips() {
-        let error = incident.start_with(incident.nats.config().declare()).end().await.unwrap_err();
+        let (config, script) = scripted(&incident.nats).await;
+        script.lock().unwrap().streams = vec![json!({ "config": { "retention": "interest" } }); 1000].into();
+        let error = incident.start_with(config.declare()).end().await.unwrap_err();
         assert!(format!("{error:#}").contains("producers resend"), "{error:#}");
     }
 }
