@@ -7,6 +7,7 @@ use std::time::Duration;
 use slab::Slab;
 
 use crate::clock::Clock;
+use crate::health::IssueText;
 
 /// The time without progress after which a component reports a stall. It leaves room for the polling interval, so
 /// that the report comes within a minute.
@@ -54,7 +55,7 @@ pub(crate) struct Activity {
     /// The operations that are waiting, each with its start time.
     waits: Mutex<Slab<(Duration, Wait)>>,
     /// The last setback: when a delivery had to be retried because of an error, and why.
-    last_setback: Mutex<Option<(Duration, String)>>,
+    last_setback: Mutex<Option<(Duration, IssueText)>>,
 }
 
 impl Activity {
@@ -92,13 +93,13 @@ impl Activity {
     }
 
     /// Records why a delivery has to be retried. The pause before the retry does not count as progress.
-    pub(crate) fn record_setback(&self, reason: String) {
+    pub(crate) fn record_setback(&self, reason: IssueText) {
         *self.last_setback.lock().unwrap_or_else(PoisonError::into_inner) =
             Some((self.clock.monotonic(), reason));
     }
 
     /// The last setback, unless it happened before `since`.
-    pub(crate) fn setback_since(&self, since: Duration) -> Option<String> {
+    pub(crate) fn setback_since(&self, since: Duration) -> Option<IssueText> {
         let last = self.last_setback.lock().unwrap_or_else(PoisonError::into_inner).clone();
         last.filter(|(at, _)| *at >= since).map(|(_, reason)| reason)
     }

@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 
 use crate::claim::Fence;
 use crate::clock::Timestamp;
-use crate::error::ErrorChain;
+use crate::error::{ErrorChain, without_secrets};
 use crate::logs::escape::escaped;
 use crate::message::delivery::Delivery;
 use crate::message::expiry::expiry_header;
@@ -336,7 +336,12 @@ impl DeadLetterError {
     /// Creates an error with the given message.
     #[must_use]
     pub fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), without_destination: None, is_too_large: false, source: None }
+        Self {
+            message: without_secrets(message.into()),
+            without_destination: None,
+            is_too_large: false,
+            source: None,
+        }
     }
 
     /// Creates the error for a dead letter that exceeds the broker's size limit. Retrying would block its message

@@ -1,6 +1,7 @@
 //! [`StoreError`] and [`InvalidSetting`], the two errors that every layer uses.
 
 mod chain;
+mod secrets;
 
 use std::error::Error;
 use std::fmt;
@@ -12,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use chain::{ELLIPSIS, without_middle};
 pub use chain::{ErrorChain, MAX_REASON_LEN};
+pub(crate) use secrets::without_secrets;
 
 use crate::logs::escape::escaped;
 
@@ -103,6 +105,11 @@ impl StoreError {
     pub(crate) fn concerning(mut self, subject: &impl fmt::Display) -> Self {
         self.subject = Some(subject.to_string());
         self
+    }
+
+    /// Returns the error without the key or scope that it concerns, which come from a message.
+    pub(crate) fn without_subject(&self) -> Self {
+        Self { subject: None, ..self.clone() }
     }
 
     /// Adds the underlying error.

@@ -19,7 +19,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::error::{ErrorChain, StoreError};
+use crate::error::{ErrorChain, StoreError, without_secrets};
 use crate::store::transactional::TransactionalStore;
 use crate::unwind::caught;
 
@@ -266,13 +266,13 @@ impl Failure {
     /// Dead-letters the message without a retry. The reason is truncated to 512 bytes.
     #[must_use]
     pub fn reject(reason: impl Into<String>) -> Self {
-        Self::from_kind(FailureKind::Reject(reason.into()))
+        Self::from_kind(FailureKind::Reject(without_secrets(reason.into())))
     }
 
     /// Dead-letters the message with the reason `parked`, for a person to review.
     #[must_use]
     pub fn park(reason: impl Into<String>) -> Self {
-        Self::from_kind(FailureKind::Park(reason.into()))
+        Self::from_kind(FailureKind::Park(without_secrets(reason.into())))
     }
 
     /// Skips the message. It is settled and its key is released, so a later delivery with the same ID is handled as

@@ -2,13 +2,14 @@
 
 mod issue;
 mod kinds;
+mod text;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 pub use self::issue::HealthIssue;
 pub use self::kinds::{IssueKind, QueueIssueKind};
-use crate::logs::escape::escaped;
+pub use self::text::IssueText;
 use crate::names;
 
 /// The health of a worker or relay.
@@ -19,7 +20,8 @@ pub struct Health {
     /// When false, this process can't process messages at the moment. Use it for a readiness probe.
     pub ready: bool,
     /// One sentence for each issue, the most severe first. It also lists the issues of a
-    /// [degraded](Health::is_degraded) component.
+    /// [degraded](Health::is_degraded) component. Einmal's reasons quote no handler, destination or message, so a probe
+    /// without authentication can show them. The log and `einmal stats` have those details.
     pub reasons: Vec<String>,
 }
 
@@ -52,7 +54,7 @@ impl Severity {
 #[derive(Clone, Debug)]
 struct Issue {
     severity: Severity,
-    reason: String,
+    reason: IssueText,
 }
 
 /// Where a worker, its adapter and its store report health issues. Clones share the same state.
@@ -74,7 +76,7 @@ pub struct HealthCell(Arc<Mutex<HealthState>>);
 
 #[derive(Debug, Default)]
 struct HealthState {
-    fatal: Option<String>,
+    fatal: Option<IssueText>,
     issues: BTreeMap<String, Issue>,
     /// The cells of the stores that this component uses.
     included: Vec<HealthCell>,
@@ -85,8 +87,12 @@ struct HealthState {
 impl HealthCell {
     /// Reports an issue that only a restart fixes. The first such report is retained.
     pub fn fatal(&self, reason: impl Into<String>) {
+        self.report_fatal(reason.into().into());
+    }
+
+    pub(crate) fn report_fatal(&self, reason: IssueText) {
         self.with_state(|state| {
-            state.fatal.get_or_insert(escaped(reason.into()).to_string());
+            state.fatal.get_or_insert(reason.escaped());
         });
     }
 
@@ -95,7 +101,7 @@ impl HealthCell {
     ///
     /// `name` becomes a metric label, so it must not contain message IDs or other unbounded values.
     pub fn fail_readiness(&self, name: impl Into<String>, reason: impl Into<String>) {
-        self.named(name.into()).fail_readiness(reason);
+        self.named(name.into()).fail_readiness(reason.into());
     }
 
     /// Reports an issue that needs attention but does not fail readiness, until `name` is
@@ -103,7 +109,7 @@ impl HealthCell {
     ///
     /// The first report logs a warning, and later ones only update the reason. `name` becomes a metric label.
     pub fn degrade(&self, name: impl Into<String>, reason: impl Into<String>) {
-        self.named(name.into()).degrade(reason);
+        self.named(name.into()).degrade(reason.into());
     }
 
     /// Calls [`degrade`](HealthCell::degrade) if there is a `reason`, and otherwise [`clear`](HealthCell::clear).
@@ -132,9 +138,20 @@ impl HealthCell {
     /// The current health.
     #[must_use]
     pub fn read(&self) -> Health {
+        self.read_as(IssueText::into_public)
+    }
+
+    /// For the reports to operators: the current health, with the errors and message IDs that [`read`](Self::read) omits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_with_details(&self) -> Health {
+        self.read_as(IssueText::into_detailed)
+    }
+
+    fn read_as(&self, text: fn(IssueText) -> String) -> Health {
         let issues = self.issues();
         let worst = issues.first().map(|(_, issue)| issue.severity);
-        let mut reasons: Vec<_> = issues.into_iter().map(|(_, issue)| issue.reason).collect();
+        let mut reasons: Vec<_> = issues.into_iter().map(|(_, issue)| text(issue.reason)).collect();
         reasons.dedup();
         Health {
             live: worst != Some(Severity::Fatal),

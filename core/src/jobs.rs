@@ -32,6 +32,7 @@ pub(crate) mod dead_letters;
 pub(crate) mod decode;
 pub(crate) mod intake;
 mod job;
+mod sent;
 mod status;
 mod worker;
 
@@ -45,11 +46,11 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::message::origin::Origin;
-use crate::outbox::{FillLevel, Message, OutboxMonitor, is_suppressed};
-use crate::queue_format::{accept_divided, split};
+use crate::outbox::{Bound, FillLevel, Message, OutboxMonitor, SentJob, is_suppressed};
+use crate::queue_format::{accept_divided, entry_id, sent_entry_id, split};
 use crate::store::local::TrackedStore;
 use crate::store::local::origins::{Arrival, Tracker};
-use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, QueueName};
+use crate::store::queue::{self, AcceptAnswer, AcceptRequest, Entry, EntryId, QueueName};
 use crate::store::timed::TimedStore;
 use crate::store::transactional::TransactionalStore;
 
@@ -72,14 +73,6 @@ enum Write {
     Divided,
 }
 
-type OnConflict = fn(&QueueName, &DedupKey);
-
-/// A caller that only checks for an error would otherwise lose the job without a trace.
-fn log_conflict(queue: &QueueName, key: &DedupKey) {
-    let position = Position::in_queue(queue.as_str());
-    tracing::warn!(%key, %position, "the message ID was already used for a message with different content, so the job was not stored: give each job its own ID");
-}
-
 /// The error of an operation on a job queue.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -93,24 +86,28 @@ pub enum JobError {
     /// The job is too large, or scheduled too far ahead.
     #[error("the job can't be stored: {0}")]
     Invalid(&'static str),
+    /// A job with this ID but different content already exists. Nothing was added.
+    #[error(
+        "{0} was already used for a job with different content, so this job was not stored: give each job its own ID"
+    )]
+    Conflict(DedupKey),
+    /// The ID is claimed by work that can still fail, and that is not an enqueued job, such as a broker's message.
+    /// Nothing was added.
+    #[error("other work is using {0}, so this job was not stored: try again with the same ID")]
+    InProgress(DedupKey),
     /// The store is [full](StoreErrorKind::Full), or has failed. After a failure the job may or may not be stored, so
     /// repeat the call.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// The result of enqueuing a job.
+/// The result of enqueuing a job. In both cases the job is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Enqueued {
     /// The job is stored durably and will run.
     New,
     /// A job with this ID already exists, with this status. Nothing was added.
     Known(Status),
-    /// A job with this ID but different content already exists. Nothing was added, and a warning was logged.
-    Conflict,
-    /// The ID is claimed by work that did not come from this queue, such as a broker's message, and that work can
-    /// still fail. Nothing was added, so try again.
-    InProgress,
 }
 
 /// A handle to a job queue in a store. Clones refer to the same queue.
@@ -152,6 +149,8 @@ struct Shared {
     queue: QueueName,
     /// Checks the queue's capacity, and wakes the worker when a job is stored.
     monitor: Arc<OutboxMonitor>,
+    /// The limit of the queue, including its reserve.
+    bound: Bound,
     fill_level: FillLevel,
     /// Set when a job was removed, which the monitor's cached counts don't show.
     has_freed_capacity: AtomicBool,
@@ -191,57 +190,49 @@ impl Jobs {
     /// # Cancel safety
     /// If the future is dropped, the job may or may not be stored. It is safe to repeat the call.
     pub async fn enqueue(&self, job: Job) -> Result<Enqueued, JobError> {
-        self.enqueue_one(job, log_conflict).await
-    }
-
-    /// For `einmal-http`, which logs a conflict in its own terms: works like [`enqueue`](Self::enqueue).
-    ///
-    /// # Errors
-    /// See [`JobError`].
-    #[doc(hidden)]
-    pub async fn __private_enqueue(&self, job: Job) -> Result<Enqueued, JobError> {
-        self.enqueue_one(job, |_, _| {}).await
-    }
-
-    async fn enqueue_one(&self, job: Job, on_conflict: OnConflict) -> Result<Enqueued, JobError> {
         let id = job.id.clone();
-        let response = self.write_and_report([job], Write::Atomic, on_conflict).await?.pop().flatten();
-        Ok(match response.ok_or_else(crate::store::missing_response)? {
+        let result = self.write([job], Write::Atomic).await?.pop().flatten();
+        Ok(match result.ok_or_else(crate::store::missing_response)?? {
             // Read the full status, which includes a cancellation request.
             Enqueued::Known(open @ Status::Open { .. }) => {
                 Enqueued::Known(self.status(&id).await?.unwrap_or(open))
             }
-            response => response,
+            enqueued => enqueued,
         })
     }
 
-    /// Stores several jobs in one atomic write, and returns one result for each. For a known job that is still open,
-    /// the status includes neither its progress nor a cancellation request.
+    /// Stores several jobs in one atomic write, and returns one result for each, in order. **Check each result**,
+    /// because a job that is a [conflict](JobError::Conflict) or [in progress](JobError::InProgress) is left out. For a
+    /// known job that is still open, the status includes neither its progress nor a cancellation request.
     ///
     /// One call can store up to 64 MiB.
     ///
     /// # Errors
-    /// The same as for [`enqueue`](Self::enqueue).
-    pub async fn enqueue_all(&self, jobs: impl IntoIterator<Item = Job>) -> Result<Vec<Enqueued>, JobError> {
-        Ok(self.write_and_report(jobs, Write::Atomic, log_conflict).await?.into_iter().flatten().collect())
+    /// Any other [`JobError`] fails the whole call.
+    pub async fn enqueue_all(
+        &self,
+        jobs: impl IntoIterator<Item = Job>,
+    ) -> Result<Vec<Result<Enqueued, JobError>>, JobError> {
+        let results: Vec<_> = self.write(jobs, Write::Atomic).await?.into_iter().flatten().collect();
+        // The compiler does not notice a list of results that the caller drops.
+        for error in results.iter().filter_map(|result| result.as_ref().err()) {
+            tracing::warn!(queue = self.name(), "{error}");
+        }
+        Ok(results)
     }
 
-    /// For callers that dead-letter a conflict, and report it then.
-    async fn write(&self, jobs: Vec<Job>, write: Write) -> Result<Vec<Option<Enqueued>>, JobError> {
-        self.write_and_report(jobs, write, |_, _| {}).await
-    }
-
-    async fn write_and_report(
+    /// The result of a job is `None` if it is too large for the store.
+    async fn write(
         &self,
         jobs: impl IntoIterator<Item = Job>,
         write: Write,
-        on_conflict: OnConflict,
-    ) -> Result<Vec<Option<Enqueued>>, JobError> {
+    ) -> Result<Vec<Option<Result<Enqueued, JobError>>>, JobError> {
         let mut bytes = 0;
-        let mut payloads = Vec::new();
+        let mut compared = Vec::new();
         let request = |job: Job| {
-            payloads.push(job.compared_payload());
-            let request = self.request(job)?;
+            let payload = job.compared_payload();
+            let request = self.request(job, entry_id)?;
+            compared.push((request.key.clone(), payload));
             bytes += request.entry.body.len();
             if bytes > MAX_WRITE_BYTES {
                 Err(JobError::Invalid("one write can hold at most 64 MiB"))
@@ -251,41 +242,22 @@ impl Jobs {
         };
         let requests = jobs.into_iter().map(request).collect::<Result<Vec<_>, _>>()?;
         if is_suppressed() {
-            return Ok(vec![Some(Enqueued::New); requests.len()]);
+            return Ok(requests.iter().map(|_| Some(Ok(Enqueued::New))).collect());
         }
-        let enqueued = |(response, payload): (_, Option<job::Payload>)| match response {
-            AcceptAnswer::Known(record)
-                if payload
-                    .as_ref()
-                    .zip(record.fingerprint)
-                    .is_some_and(|(payload, stored)| payload.conflicts_by_other_rule(&stored)) =>
-            {
-                Enqueued::Conflict
-            }
-            AcceptAnswer::Accepted(_) => Enqueued::New,
-            AcceptAnswer::Known(record) => match (record.is_accepted(), Status::from_phase(record.phase)) {
-                (false, Status::Open { .. }) => Enqueued::InProgress,
-                (_, status) => Enqueued::Known(status),
-            },
-            AcceptAnswer::Conflict => Enqueued::Conflict,
-        };
-        let keys: Vec<_> = requests.iter().map(|request| request.key.clone()).collect();
-        let responses = self.shared.write(requests, write).await?.into_iter().zip(payloads);
-        let results: Vec<_> =
-            responses.map(|(response, payload)| Some(enqueued((response?, payload)))).collect();
-        for (key, result) in keys.iter().zip(&results) {
-            if matches!(result, Some(Enqueued::Conflict)) {
-                on_conflict(&self.shared.queue, key);
-            }
-        }
-        Ok(results)
+        let responses = self.shared.write(requests, write).await?.into_iter().zip(compared);
+        Ok(responses
+            .map(|(response, (key, payload))| Some(enqueued(response?, key, payload.as_ref())))
+            .collect())
     }
 
     /// Converts `job` into an outbox message, which a handler can [send](crate::Context::send) with its outcome. The
     /// outbox must declare this queue's [name](Self::name) as a destination.
     ///
-    /// Such a job is deduplicated when it is due to run, not when it is stored. It has no status until then, never
-    /// reports progress, and can be cancelled only by an [operator](crate::operator::Operator::cancel_entry).
+    /// Such a job is deduplicated when it is due to run, not when it is stored. It has no status until then, and never
+    /// reports progress. While it waits, it can be [cancelled](Self::cancel) or [rescheduled](Self::reschedule).
+    ///
+    /// At the queue's [limit](JobsBuilder::bound), a consumer or route that has sent such a job starts no more handlers.
+    /// The worker of a job queue continues, because two full queues would otherwise wait for each other.
     ///
     /// If its ID is known with a different payload, the job becomes a dead letter.
     ///
@@ -295,7 +267,8 @@ impl Jobs {
         let key = self.key(&job.id)?;
         let delay = job.delay(&*self.shared.store.clock)?;
         self.observe_origin(&job);
-        Ok(Message::from_content(self.name().to_owned(), job.content(&self.shared.queue, &key), delay))
+        let sent = SentJob { id: sent_entry_id(&key), bound: self.shared.bound };
+        Ok(Message::from_job(self.name().to_owned(), job.content(&self.shared.queue, &key), delay, sent))
     }
 
     /// Adds `job` to `tx`, a transaction in the queue's `store` that you commit yourself. It is deduplicated like a
@@ -323,7 +296,7 @@ impl Jobs {
     /// # Errors
     /// See [`JobError`].
     pub fn entry(&self, job: Job) -> Result<Entry, JobError> {
-        Ok(self.request(job)?.entry)
+        Ok(self.request(job, sent_entry_id)?.entry)
     }
 
     fn key(&self, id: &str) -> Result<DedupKey, InvalidId> {
@@ -343,14 +316,37 @@ impl Jobs {
         origins.observe(&Arrival { scope: &self.scope, position, origin, id_has_source: false });
     }
 
-    fn request(&self, job: Job) -> Result<AcceptRequest, JobError> {
+    fn request(&self, job: Job, entry_id: fn(&DedupKey) -> EntryId) -> Result<AcceptRequest, JobError> {
         let key = self.key(&job.id)?;
         let delay = job.delay(&*self.shared.store.clock)?;
         let fingerprint = job.fingerprint();
         self.observe_origin(&job);
         let queue = &self.shared.queue;
-        let entry = job::entry(queue, &key, &job.compared_by(fingerprint).content(queue, &key), delay)?;
+        let entry =
+            job::entry(queue, entry_id(&key), &job.compared_by(fingerprint).content(queue, &key), delay)?;
         Ok(AcceptRequest { key, fingerprint, failed_in: None, entry })
+    }
+}
+
+fn enqueued(
+    response: AcceptAnswer,
+    key: DedupKey,
+    payload: Option<&job::Payload>,
+) -> Result<Enqueued, JobError> {
+    let record = match response {
+        AcceptAnswer::Accepted(_) => return Ok(Enqueued::New),
+        AcceptAnswer::Conflict => return Err(JobError::Conflict(key)),
+        AcceptAnswer::Known(record) => record,
+    };
+    if payload
+        .zip(record.fingerprint)
+        .is_some_and(|(payload, stored)| payload.conflicts_by_other_rule(&stored))
+    {
+        return Err(JobError::Conflict(key));
+    }
+    match (record.is_accepted(), Status::from_phase(record.phase)) {
+        (false, Status::Open { .. }) => Err(JobError::InProgress(key)),
+        (_, status) => Ok(Enqueued::Known(status)),
     }
 }
 

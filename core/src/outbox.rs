@@ -17,6 +17,7 @@
 //! ```
 
 mod fill_level;
+mod id_seeds;
 mod message;
 mod monitor;
 mod producer;
@@ -28,8 +29,8 @@ use std::fmt;
 use std::sync::Arc;
 
 pub(crate) use fill_level::FillLevel;
-pub(crate) use message::Content;
 pub use message::Message;
+pub(crate) use message::{Content, SentJob};
 pub(crate) use monitor::OutboxMonitor;
 pub use producer::{ProduceError, Produced, Producer};
 pub(crate) use sender::MAX_DELAY;
@@ -140,14 +141,6 @@ impl Outbox {
     pub(crate) fn total_at_least(self, Bound { messages, bytes }: Bound) -> Self {
         let total = Bound { messages: self.total.messages.max(messages), bytes: self.total.bytes.max(bytes) };
         Self { total, ..self }
-    }
-
-    pub(crate) fn without_limit_for(mut self, destination: &str) -> Self {
-        self.destinations
-            .iter_mut()
-            .filter(|(name, _)| name == destination)
-            .for_each(|(_, bound)| *bound = Bound::NONE);
-        self
     }
 
     /// Calls `headers` on each `send` to get the trace headers, for example from an OpenTelemetry propagator. By

@@ -32,6 +32,12 @@ pub(crate) fn entry_id(key: &DedupKey) -> EntryId {
     EntryId::named(key, Fence::default(), JOB_ADDRESS)
 }
 
+/// Returns the ID of the entries for `key` that are stored with a transaction. No record leads to them, so stores index
+/// this ID.
+pub(crate) fn sent_entry_id(key: &DedupKey) -> EntryId {
+    entry_id(key).indexed()
+}
+
 /// A queue entry, decoded into a delivery.
 pub(crate) struct DecodedEntry {
     pub(crate) delivery: Delivery,

@@ -300,10 +300,8 @@ impl Settings {
         self
     }
 
-    /// Configures the worker of the job queue `queue`. The outbox limit of that queue is lifted: if jobs enqueue
-    /// further jobs, a full queue would otherwise stop the worker that has to empty it.
+    /// Configures the worker of the job queue `queue`.
     pub(crate) fn for_jobs(mut self, queue: &QueueName) -> Self {
-        self.outbox = self.outbox.map(|outbox| outbox.without_limit_for(queue.as_str()));
         self.job_queue = Some(queue.clone());
         self.runner = Runner::Jobs;
         self
@@ -407,9 +405,9 @@ impl Settings {
         let scope_label: Arc<str> = scope.to_string().into();
         let clock = Arc::clone(&self.clock);
         let lease = self.policy.rules().lease;
-        let new_monitor =
-            |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock)).map(Arc::new);
+        let new_monitor = |outbox| OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock));
         let outbox = self.outbox.map(new_monitor).transpose()?;
+        let outbox = outbox.map(|monitor| Arc::new(monitor.for_reader_of(&queue)));
         let store = TrackedStore::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let repeats = Arc::new(Repeats::new(Arc::clone(&clock)));

@@ -14,6 +14,7 @@ pub mod embedded;
 #[cfg(feature = "fjall")]
 pub mod fjall;
 mod groups;
+pub(crate) mod id_seeds;
 mod key_counts;
 pub(crate) mod lease_holder;
 pub(crate) mod local;

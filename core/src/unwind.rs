@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
 
+use crate::error::without_secrets;
 use crate::message::delivery::Position;
 
 /// Returns the result of `call`, or `None` if it panics. Use it inside the span of a message.
@@ -43,9 +44,10 @@ pub(crate) fn drop_caught<T>(value: T) {
     }
 }
 
-pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> &str {
+pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
+    let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    without_secrets(text.unwrap_or("no text").to_owned())
 }
 
 /// A future that catches panics, both when it is polled and when it is dropped.

@@ -228,7 +228,7 @@ impl Shared {
 
     /// Stops the worker with a fatal error.
     fn fail(&self, unsettled: Unsettled) {
-        self.health.fatal(unsettled.to_string());
+        self.health.report_fatal((&unsettled).into());
         self.fatal.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| {
             tracing::error!(problem = %unsettled, "the worker stops");
             unsettled
@@ -242,7 +242,7 @@ impl Shared {
         self.hazard.get_or_init(|| {
             let scope = &self.flow.identifier.scope;
             tracing::error!(issue = kind.name(), %scope, "the consumer stops: {}", crate::logs::escape::escaped(&reason));
-            self.health.issue(kind).fail_readiness(&reason);
+            self.health.issue(kind).fail_readiness(reason.as_str());
             reason
         });
         self.closing.raise();

@@ -96,7 +96,7 @@ impl<'a> Subscriber<'a> {
             if !issue.is_reported() || problem != last_problem {
                 tracing::warn!(client_id = session.client_id, "{problem}; reconnecting");
             }
-            issue.fail_readiness(&problem);
+            issue.fail_readiness(problem.as_str());
             last_problem = problem;
 
             if began.elapsed() >= STABLE_AFTER {

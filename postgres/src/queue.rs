@@ -3,6 +3,7 @@
 mod accept;
 mod amend;
 pub(crate) mod attach;
+mod by_id;
 mod by_number;
 mod delay;
 mod erase;

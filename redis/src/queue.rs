@@ -10,6 +10,7 @@
 //! | `aside:<shard>` | The numbers of blocked entries, each prefixed with its ordering key |
 //! | `waits:<shard>` | The time until which each ordering key is blocked |
 //! | `ages` | All waiting entries, sorted by time |
+//! | `ids` | The numbers of the waiting jobs that were stored with an outcome, each prefixed with its entry's ID |
 //! | `counts`, `shards`, `holders` | The totals and the last entry number, the shard leases, and the active holders |
 //! | `members`, `reserved` | The members of the pool by lease expiry, and the entry numbers that each has reserved |
 //!

@@ -116,6 +116,7 @@ pub(crate) static HAND_OVER_WHEN_FULL: Script =
 pub(crate) static BLOCKED_KEYS: Script = script!("queue/common" "queue/blocked_keys");
 pub(crate) static COUNT_BLOCKED_KEYS: Script = script!("queue/common" "queue/count_blocked_keys");
 pub(crate) static NEXT_DUE: Script = script!("queue/common" "queue/next_due");
+pub(crate) static NEXT_WITH_ID: Script = script!("queue/common" "queue/next_with_id");
 pub(crate) static FIRST_ENTRIES: Script = script!("queue/common" "queue/blocked" "queue/first_entries");
 pub(crate) static WAKE: Script = script!(once "queue/common" "queue/merge" "queue/blocked", "queue/wake");
 pub(crate) static FINISH_POOLED: Script = script!("queue/common" "queue/consume" "queue/finish_pooled");
@@ -135,7 +136,7 @@ pub(crate) static REMOVE_STEPS: Script = script!("steps/common" "steps/remove");
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 42] = [
+pub(crate) static ALL: [&Script; 43] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -163,6 +164,7 @@ pub(crate) static ALL: [&Script; 42] = [
     &BLOCKED_KEYS,
     &COUNT_BLOCKED_KEYS,
     &NEXT_DUE,
+    &NEXT_WITH_ID,
     &WAKE,
     &FINISH_POOLED,
     &AMEND,

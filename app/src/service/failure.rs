@@ -6,7 +6,7 @@ use std::error::Error;
 /// include their causes in their own text, and `anyhow` would print those again.
 pub(crate) fn without_repeats(error: impl Error + Send + Sync + 'static) -> anyhow::Error {
     let chain = einmal::ErrorChain::new(&error).to_string();
-    match chain.strip_prefix(&format!("{error}: ")) {
+    match chain.strip_prefix(&format!("{}: ", einmal::ErrorChain::from_display(&error))) {
         Some(other_causes) => anyhow::Error::msg(other_causes.to_owned()).context(error),
         None => anyhow::Error::msg(error),
     }

@@ -107,7 +107,7 @@ pub(super) fn forget<E: Engine>(directory: &Path, key: &KeyArgs) -> Result<ExitC
         if let Some(Decided::Refused(reason)) = refusal_to_forget(&operator, &key).await? {
             bail!("{key} was not forgotten: {reason}");
         }
-        let steps_up_to = operator.prepare_step_reset(&key).await?;
+        let steps_up_to = operator.prepare_step_reset(&key, Decision::Forget).await?;
         match store.forget(&key).await? {
             ForgetAnswer::Forgotten => outln!("forgotten: the next delivery of {key} runs"),
             ForgetAnswer::Absent => outln!("there is no record of {key}"),
@@ -125,7 +125,7 @@ pub(super) fn force<E: Engine>(directory: &Path, key: &KeyArgs, retention: Durat
     with_existing_store::<E, _>(directory, async |store| {
         suggest_redrive(directory, store, &key).await;
         let operator = with_warnings(Operator::new(store.clone()), warn);
-        let steps_up_to = operator.prepare_step_reset(&key).await?;
+        let steps_up_to = operator.prepare_step_reset(&key, Decision::Force(retention)).await?;
         match store.force(&key, retention_of_force(&operator, &key, retention).await?).await? {
             ForceAnswer::Forced(fence) => {
                 outln!("the next delivery of {key} runs, as generation {}", fence.get());

@@ -1,9 +1,10 @@
 //! Turns an error and its `source()` chain into text. Every user error that reaches a log, a health issue or a dead letter
-//! goes through here.
+//! goes through here, and loses the secrets in its URLs.
 
 use std::error::Error;
 use std::fmt;
 
+use super::without_secrets;
 use crate::logs::escape::escaped;
 
 /// The maximum length of a stored failure message, in bytes. Longer messages are truncated.
@@ -44,7 +45,7 @@ impl ErrorChain {
     /// The text of an error that only implements `Display`. It uses the alternate form (`{:#}`), in which `anyhow`
     /// and `eyre` print their causes.
     pub fn from_display(error: &(impl fmt::Display + ?Sized)) -> Self {
-        Self { parts: vec![format!("{error:#}")] }
+        Self { parts: vec![without_secrets(format!("{error:#}"))] }
     }
 
     /// Appends `error` and its causes.
@@ -69,6 +70,7 @@ impl ErrorChain {
 
     /// Appends `cause`, unless the text already contains it.
     pub(crate) fn then(mut self, cause: String) -> Self {
+        let cause = without_secrets(cause);
         let text = cause.trim();
         let known = self.parts.join(SEPARATOR);
         // Einmal's errors escape the causes that they quote.

@@ -161,6 +161,9 @@ async fn request_claims(
     if let Err(error) = check_capacity(flow, mode, subjects).await {
         return fail_all(error);
     }
+    if let Err(error) = load_id_seeds(flow, mode).await {
+        return fail_all(error);
+    }
     // In a rebuild, this says for each subject whether the previous consumer has handled it.
     let mut were_handled = Vec::new();
     if let Some(rebuilding) = &flow.rebuilding {
@@ -225,6 +228,14 @@ async fn request_claims(
             conflicts::release_behind(&mut claims, index);
         }
         link_duplicates(subjects, &mut claims);
+    }
+    if let Some(outbox) = flow.outbox.as_ref().filter(|_| mode.is_enforced())
+        && claims
+            .iter()
+            .zip(subjects)
+            .any(|(claimed, subject)| claimed.as_ref().is_ok_and(|lease| may_be_forced(lease, *subject)))
+    {
+        Box::pin(outbox.reload_id_seeds()).await;
     }
     claims
 }
@@ -300,6 +311,20 @@ async fn check_capacity(flow: &Flow, mode: Mode, subjects: &[Subject<'_>]) -> Re
         return Err(error);
     }
     if mode.is_enforced() { flow.client.store.writes().check_capacity() } else { Ok(()) }
+}
+
+/// Makes sure that the handlers can give IDs to the messages that they send.
+async fn load_id_seeds(flow: &Flow, mode: Mode) -> Result<(), StoreError> {
+    match &flow.outbox {
+        Some(outbox) if mode.is_enforced() => outbox.load_id_seeds().await,
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether `lease` is for the first attempt of a delivery whose key already had a record, as after a `force`.
+fn may_be_forced(lease: &Lease, subject: Subject<'_>) -> bool {
+    let claim = lease.claim();
+    !is_first_claim(claim) && claim.attempt() == 1 && subject.queued().is_none()
 }
 
 async fn is_single_duplicate(flow: &Flow, subjects: &[Subject<'_>]) -> bool {

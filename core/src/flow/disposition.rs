@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::claim::Refusal;
 use crate::dead_letter::{DeadLetterError, DeadLetterReason};
 use crate::error::{StoreError, StoreErrorKind};
+use crate::health::IssueText;
 use crate::message::identify::{NoId, NotNow};
 use crate::outcome::{Failed, Outcome};
 
@@ -154,6 +155,25 @@ impl Unsettled {
             Self::Store(error) | Self::OutcomeUnknown(Some(error)) => error.is_fatal(),
             Self::NoId(_) => true,
             _ => false,
+        }
+    }
+}
+
+/// The errors of ID lookups and of dead-letter destinations can come from the user's code.
+impl From<&Unsettled> for IssueText {
+    fn from(unsettled: &Unsettled) -> Self {
+        match unsettled {
+            Unsettled::Store(error) => Self::from("the store failed: ").then(error),
+            Unsettled::OutcomeUnknown(Some(error)) => {
+                Self::from(Unsettled::OutcomeUnknown(None).to_string()).then_detail(cause(Some(error)))
+            }
+            Unsettled::DeadLetter(error) if error.without_destination().is_none() => {
+                Self::from("a dead letter can't be published").then_detail(format_args!(": {error}"))
+            }
+            Unsettled::NoIdNow(error) => {
+                Self::from("the message ID lookup is unavailable").then_detail(format_args!(": {error}"))
+            }
+            own => own.to_string().into(),
         }
     }
 }

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
-use super::{HealthCell, Issue, IssueKind, QueueIssueKind, Severity};
+use super::{HealthCell, Issue, IssueKind, IssueText, QueueIssueKind, Severity};
 use crate::error::StoreError;
 use crate::logs::early::retain_early_line;
 use crate::logs::escape::escaped;
@@ -41,15 +41,15 @@ impl HealthCell {
 
 impl HealthIssue<'_> {
     /// See [`HealthCell::fail_readiness`].
-    pub fn fail_readiness(&self, reason: impl Into<String>) {
+    pub fn fail_readiness(&self, reason: impl Into<IssueText>) {
         self.report(Severity::NotReady, reason.into());
     }
 
     /// See [`HealthCell::degrade`].
-    pub fn degrade(&self, reason: impl Into<String>) {
+    pub fn degrade(&self, reason: impl Into<IssueText>) {
         let reason = reason.into();
-        if self.report(Severity::Degraded, &reason) {
-            let reason = escaped(reason);
+        if self.report(Severity::Degraded, reason.clone()) {
+            let reason = escaped(reason.into_detailed());
             // Users' log filters name this target.
             tracing::warn!(target: "einmal::health", issue = &*self.name, "{reason}");
             retain_early_line(tracing::Level::WARN, &reason);
@@ -57,12 +57,12 @@ impl HealthIssue<'_> {
     }
 
     /// [`degrade`](Self::degrade) for callers that log the cause themselves.
-    pub(crate) fn degrade_quietly(&self, reason: String) {
-        self.report(Severity::Degraded, reason);
+    pub(crate) fn degrade_quietly(&self, reason: impl Into<IssueText>) {
+        self.report(Severity::Degraded, reason.into());
     }
 
     /// See [`HealthCell::set_degraded`].
-    pub fn set_degraded(&self, reason: Option<String>) {
+    pub fn set_degraded(&self, reason: Option<impl Into<IssueText>>) {
         match reason {
             Some(reason) => self.degrade(reason),
             None => self.clear(),
@@ -93,15 +93,15 @@ impl HealthIssue<'_> {
                 if !self.is_reported() {
                     tracing::warn!(target: "einmal::health", %error, "the store failed; its queue waits for it");
                 }
-                self.fail_readiness(format!("the queue's store failed: {error}"));
+                self.fail_readiness(IssueText::from("the queue's store failed: ").then(&error));
                 Ok(None)
             }
         }
     }
 
     /// Returns whether the issue is new. The reason is escaped, because it can quote a handler's error.
-    fn report(&self, severity: Severity, reason: impl Display) -> bool {
-        let issue = Issue { severity, reason: escaped(reason).to_string() };
+    fn report(&self, severity: Severity, reason: IssueText) -> bool {
+        let issue = Issue { severity, reason: reason.escaped() };
         self.health.with_state(|state| state.issues.insert(self.name.to_string(), issue)).is_none()
     }
 }

@@ -19,6 +19,9 @@ impl Jobs {
     /// If an earlier run was interrupted, or the store [can't remove](crate::store::queue::QueueStore::amend) jobs, a
     /// waiting job stays open until it is due. It then ends without running.
     ///
+    /// A job that was [sent](Self::message) or [enqueued in a transaction](Self::enqueue_in) is not affected while it
+    /// runs. Its status is then open without a cancellation request, so repeat the call.
+    ///
     /// # Errors
     /// See [`status`](Self::status).
     pub async fn cancel(&self, id: &str) -> Result<Option<Status>, JobError> {
@@ -26,6 +29,7 @@ impl Jobs {
             return self.status(id).await;
         }
         let key = self.key(id)?;
+        self.accept_sent(&key, None).await?;
         let retention = self.shared.cancelled_retention.get().copied();
         let retention = retention.unwrap_or_else(|| Policy::default().rules().retention);
         if self.amend(&key, Amendment::Cancel { retention }).await? == Some(true) {
@@ -59,7 +63,9 @@ impl Jobs {
         if is_suppressed() {
             return Ok(true);
         }
-        let is_amended = self.amend(&self.key(id)?, amendment).await?;
+        let key = self.key(id)?;
+        self.accept_sent(&key, Some(delay)).await?;
+        let is_amended = self.amend(&key, amendment).await?;
         if let Some(local) = self.shared.store.local_state().filter(|_| delay.is_zero()) {
             local.arrivals(&self.shared.queue).notify_one();
         }

@@ -74,6 +74,7 @@ impl JobsBuilder {
 
     /// Sets the limit ("bound") on what may wait in the queue. The default is a million jobs and 1 GiB. A warning is
     /// logged at half of the limit. At the limit, new jobs are refused, although calls in flight can exceed it.
+    /// The limit also applies to the handlers that send [`Jobs::message`].
     ///
     /// All queues of a store together are limited to ten million entries and 10 GiB,
     /// or to twice this limit if that is more.
@@ -151,8 +152,8 @@ impl JobsBuilder {
             messages: bound.messages.saturating_mul(factor),
             bytes: bound.bytes.saturating_mul(factor),
         };
-        let mut outbox = Outbox::new([queue.as_str()])
-            .destination(queue.as_str(), scaled_bound(1 + u64::from(has_reserve)));
+        let with_reserve = scaled_bound(1 + u64::from(has_reserve));
+        let mut outbox = Outbox::new([queue.as_str()]).destination(queue.as_str(), with_reserve);
         outbox = if has_reserve { outbox.total(Bound::NONE) } else { outbox.total_at_least(scaled_bound(2)) };
         let monitor =
             Arc::new(OutboxMonitor::new(outbox, Arc::clone(&store), Arc::clone(&clock))?.for_jobs());
@@ -178,6 +179,7 @@ impl JobsBuilder {
             local,
             queue,
             monitor,
+            bound: with_reserve,
             fill_level,
             origins,
             has_freed_capacity: AtomicBool::new(false),

@@ -17,12 +17,12 @@ pub(super) const TOO_LARGE_FOR_STORE: &str =
 /// Stores `events` in order, in as many writes as the store needs.
 ///
 /// # Errors
-/// The same as for [`Jobs::enqueue`]. Some of the jobs may be stored.
+/// The same as for [`Jobs::enqueue_all`]. Some of the jobs may be stored.
 pub async fn enqueue_events(
     jobs: &Jobs,
     identify: &Identify,
     events: Vec<Job>,
-) -> Result<Vec<Enqueued>, JobError> {
+) -> Result<Vec<Result<Enqueued, JobError>>, JobError> {
     if let Some((origins, _)) = &jobs.shared.origins {
         origins.id_rule.get_or_init(|| IdRule::new(identify));
     }

@@ -197,7 +197,7 @@ impl JobIntake {
         let results = self.enqueue(jobs.clone()).await?;
         for ((message, job), mut enqueued) in messages.into_iter().zip(jobs).zip(results) {
             // Another consumer of the scope may have stored the same message with its type or address.
-            if matches!(enqueued, Some(Enqueued::Conflict))
+            if matches!(enqueued, Some(Err(JobError::Conflict(_))))
                 && let Some(stored) =
                     matching_fingerprint(self.flow(), &message).await.map_err(Unsettled::Store)?
             {
@@ -205,10 +205,10 @@ impl JobIntake {
             }
             match enqueued {
                 None => oversized.push(message),
-                Some(Enqueued::New) => {}
-                Some(Enqueued::Known(_)) => duplicates += 1,
-                Some(Enqueued::Conflict) => unusable.push((message, NoLease::Conflict)),
-                Some(Enqueued::InProgress) => {
+                Some(Ok(Enqueued::New)) => {}
+                Some(Ok(Enqueued::Known(_))) => duplicates += 1,
+                Some(Err(JobError::Conflict(_))) => unusable.push((message, NoLease::Conflict)),
+                Some(Err(_)) => {
                     let problem = "another consumer of the scope is handling a message with the same ID";
                     return Err(store_error(StoreErrorKind::Unavailable, problem));
                 }
@@ -285,7 +285,7 @@ impl JobIntake {
         self.dead_letter(flow::reject(self.flow(), &message, &problem)).await
     }
 
-    async fn enqueue(&self, jobs: Vec<Job>) -> Result<Vec<Option<Enqueued>>, Unsettled> {
+    async fn enqueue(&self, jobs: Vec<Job>) -> Result<Vec<Option<Result<Enqueued, JobError>>>, Unsettled> {
         if jobs.is_empty() {
             return Ok(Vec::new());
         }

@@ -19,7 +19,7 @@ use crate::message::format::Part;
 use crate::message::id::DedupKey;
 use crate::message::origin::Origin;
 use crate::outbox::{Content, MAX_DELAY};
-use crate::queue_format::{JOB_ADDRESS, entry_id, job_key_prefix};
+use crate::queue_format::{JOB_ADDRESS, job_key_prefix};
 use crate::store::queue::{Entry, EntryId, QueueName};
 
 /// The maximum size of a job in bytes, including its headers.
@@ -235,12 +235,11 @@ impl Payload {
 
 pub(super) fn entry(
     queue: &QueueName,
-    key: &DedupKey,
+    id: EntryId,
     content: &Content,
     delay: Duration,
 ) -> Result<Entry, JobError> {
     let body = content.encode().filter(|body| body.len() <= MAX_JOB);
-    let id = entry_id(key);
     let body = body.ok_or(JobError::Invalid("it is larger than 32 MiB"))?;
     let order = content.ordering_key.as_deref().map_or_else(|| order(id), xxh3_64);
     Ok(Entry { queue: queue.clone(), id, order, delay, body })
@@ -250,7 +249,7 @@ pub(super) fn entry(
 mod tests {
     use super::*;
     use crate::message::id::{MessageId, Scope};
-    use crate::queue_format::DecodedEntry;
+    use crate::queue_format::{DecodedEntry, entry_id};
 
     /// Jobs that one version has stored must run under the next.
     #[test]
@@ -258,7 +257,7 @@ mod tests {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let queue = QueueName::new("q").unwrap();
         let job = Job::new("k", "hi").header("h", "v").compared_by(None);
-        let entry = entry(&queue, &key, &job.content(&queue, &key), Duration::ZERO).unwrap();
+        let entry = entry(&queue, entry_id(&key), &job.content(&queue, &key), Duration::ZERO).unwrap();
         assert_eq!(entry.id.to_string(), "444bfbc0-3557-84f4-8202-559d142bee30");
         assert_eq!(
             entry.body,

@@ -18,6 +18,7 @@ use serde::Serialize;
 
 pub(super) use self::events::Match;
 pub(super) use self::redaction::Redaction;
+use super::queues::{CANCELLED, is_own_work};
 use super::spelling::Needle;
 use super::{Actor, DeadLetterInfo, DeadLetterKind, Operator, Result, Task, archive};
 use crate::error::InvalidSetting;
@@ -80,7 +81,8 @@ impl Erasure {
     }
 
     /// Sets whether matching jobs, outbox messages and messages that wait for a retry are cancelled. By default they
-    /// remain, because one may be the customer's refund, or tell another service to erase the customer.
+    /// remain, because one may be the customer's refund, or tell another service to erase the customer. So do the dead
+    /// letters of jobs and of the outbox, unless they are archived.
     pub fn cancel_pending(self, cancels_pending: bool) -> Self {
         Self { cancels_pending, ..self }
     }
@@ -166,7 +168,8 @@ pub struct Occurrence {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Obstacle {
-    /// It is in a waiting job or message, and [`Erasure::cancel_pending`] is not set.
+    /// It is in a waiting job or message, or in the dead letter of a job or of the outbox, and
+    /// [`Erasure::cancel_pending`] is not set.
     Pending,
     /// Its message is being processed, or its dead letter is pending.
     InFlight,
@@ -184,7 +187,7 @@ pub enum Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Pending => "it has yet to run or be delivered; wait for that, or cancel it",
+            Self::Pending => "it has yet to run or be delivered; wait for that (a dead letter needs a redrive), or cancel it",
             Self::InFlight => "its message has no final outcome yet; wait for a worker to finish it",
             Self::Redrive => "it may store the data again; wait for a worker to end it",
             Self::SharedMessage => {
@@ -302,6 +305,15 @@ impl Operator {
                 let name = format!("dead letter {id} of {scope}");
                 if matched == Match::Shared {
                     redaction.leave(name, Obstacle::SharedMessage);
+                    continue;
+                }
+                // An operator has already given up a cancelled outbox message.
+                if !redaction.erasure.cancels_pending
+                    && is_own_work(&table.queue)
+                    && found.reason != CANCELLED
+                {
+                    redaction.leave(name, Obstacle::Pending);
+                    redaction.spared.extend(found.key);
                     continue;
                 }
                 redaction.list(name, None);

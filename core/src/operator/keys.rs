@@ -188,7 +188,8 @@ pub struct KeyHistory {
 #[non_exhaustive]
 pub enum Decision {
     /// Removes the record, so that the next delivery is a new operation. The errors that redrives and the audit log
-    /// have retained of the message are removed too, and so are its steps, even if it has no record.
+    /// have retained of the message are removed too, and so are its steps, even if it has no record. Equal
+    /// outbox messages keep their IDs, so their receivers see duplicates.
     ///
     /// It is refused while the message waits in the store, or its dead letter holds an ordering key.
     Forget,
@@ -196,7 +197,8 @@ pub enum Decision {
     /// time does not limit a message that waits in the store.
     ///
     /// Unless the message was completed, its finished steps are still skipped. An interrupted step runs again, even
-    /// if it must not repeat or has long been in doubt. That also works after the record has expired.
+    /// if it must not repeat or has long been in doubt. That also works after the record has expired. The outbox
+    /// messages of the new run get new IDs, so that their receivers don't drop them.
     Force(Duration),
     /// Marks the message as failed. The next delivery does not run, and is dead-lettered with the reason `parked`.
     Fail,

@@ -38,7 +38,7 @@ use crate::flow::outcome::retries::placeholder;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::queue_format::{DecodedEntry, order_hash};
 use crate::store::queue::{EntryLocation, Listed, QueueName, Shard};
-use crate::store::system_tables::is_internal;
+use crate::store::system_tables::{is_consumer_queue, is_internal, is_job_queue};
 
 /// The dead-letter reason of an outbox message that an operator has cancelled.
 pub(crate) const CANCELLED: &str = "cancelled";
@@ -212,10 +212,6 @@ fn unfenced_location(stored: &StoredEntry) -> EntryLocation {
     EntryLocation { shard, number: stored.listed.number, order: stored.order() }
 }
 
-fn is_job_queue(queue: &QueueName) -> bool {
-    queue.as_str().starts_with("jobs:")
-}
-
 /// Returns the key that names an entry without a stored key: its queue as the scope, and its own ID.
 pub(super) fn key_in_queue(queue: &QueueName, listed: &Listed) -> Option<DedupKey> {
     Some(DedupKey::new(Scope::stored(queue.as_str())?, MessageId::new(listed.id.to_string()).ok()?))
@@ -228,7 +224,16 @@ pub const ONLY_COPY_WARNING: &str = "The store has the only copy of this message
 /// Returns whether `entry` is an accepted webhook, an accepted request or an MQTT message.
 #[must_use]
 pub fn is_only_copy(queue: &str, entry: &QueueEntry) -> bool {
-    entry.key.is_some() && ["webhook:", "http:", "mqtt:"].iter().any(|prefix| queue.starts_with(prefix))
+    entry.key.is_some() && is_intake_queue(queue)
+}
+
+fn is_intake_queue(queue: &str) -> bool {
+    ["webhook:", "http:", "mqtt:"].iter().any(|prefix| queue.starts_with(prefix))
+}
+
+/// Returns whether `queue` holds jobs or outbox messages, which the program has created and not received.
+pub(super) fn is_own_work(queue: &QueueName) -> bool {
+    !is_internal(queue) && !is_consumer_queue(queue) && !is_intake_queue(queue.as_str())
 }
 
 /// Returns whether the waiting messages of `queue` are for an outbox destination. It is `false` for an empty queue.

@@ -60,7 +60,9 @@ pub async fn decide_with_rerun(
     // A refused decision must not reset any step.
     let refusal = if decision == Decision::Forget { refusal_to_forget(operator, key).await? } else { None };
     let (steps_up_to, is_requested) = match decision {
-        Decision::Forget | Decision::Force(_) if refusal.is_none() => operator.prepare_rerun(key).await?,
+        Decision::Forget | Decision::Force(_) if refusal.is_none() => {
+            operator.prepare_rerun(key, decision).await?
+        }
         _ => (None, false),
     };
     Ok((operator.apply_decision(key, decision, actor, refusal, steps_up_to).await?, is_requested))
@@ -210,12 +212,15 @@ impl Operator {
     /// For the `einmal` command: precedes `force` and `forget`. Lets all steps of a completed message run again, and
     /// otherwise returns the argument for [`reset_steps`](Self::reset_steps).
     #[doc(hidden)]
-    pub async fn prepare_step_reset(&self, key: &DedupKey) -> Result<Option<Fence>> {
-        Ok(self.prepare_rerun(key).await?.0)
+    pub async fn prepare_step_reset(&self, key: &DedupKey, decision: Decision) -> Result<Option<Fence>> {
+        Ok(self.prepare_rerun(key, decision).await?.0)
     }
 
     /// Like [`prepare_step_reset`](Self::prepare_step_reset), but also returns whether a request was stored.
-    async fn prepare_rerun(&self, key: &DedupKey) -> Result<(Option<Fence>, bool)> {
+    async fn prepare_rerun(&self, key: &DedupKey, decision: Decision) -> Result<(Option<Fence>, bool)> {
+        if matches!(decision, Decision::Force(_)) {
+            self.store.record_force(key).await?;
+        }
         let steps = unless_damaged(self.store.steps_of(key).await)?;
         let up_to = steps.as_deref().map_or(Some(ANY_FENCE), last_fence);
         match unless_damaged(self.call(self.store.get(key)).await)?.flatten() {

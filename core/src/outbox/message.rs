@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::SendError;
+use super::{Bound, SendError};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::format::Part;
+use crate::store::queue::EntryId;
 
 /// A message to [send](crate::Context::send) through the outbox. `Debug` shows only its destination and size.
 ///
@@ -34,6 +35,15 @@ pub struct Message {
     pub(super) delay: Duration,
     pub(super) content: Content,
     is_ordered_per_address: bool,
+    pub(super) job: Option<SentJob>,
+}
+
+/// What distinguishes the message of a job from other outbox messages.
+#[derive(Clone, Copy)]
+pub(crate) struct SentJob {
+    pub(crate) id: EntryId,
+    /// The limit of the job's queue.
+    pub(crate) bound: Bound,
 }
 
 /// The content that a destination receives. It is stored as [`VERSION`] followed by its postcard encoding.
@@ -70,18 +80,19 @@ impl Message {
             delay: Duration::ZERO,
             content,
             is_ordered_per_address: false,
+            job: None,
         }
     }
 
-    pub(crate) fn from_content(destination: String, content: Content, delay: Duration) -> Self {
-        Self { destination: destination.into(), name: None, delay, content, is_ordered_per_address: false }
+    pub(crate) fn from_job(queue: String, content: Content, delay: Duration, job: SentJob) -> Self {
+        Self { delay, content, job: Some(job), ..Self::to(queue) }
     }
 
-    /// Names the message within its operation. The message ID is derived from the name, or for an unnamed message
-    /// from the number of unnamed messages sent before it.
+    /// Names the message within its operation. The name must be unique within the attempt.
     ///
-    /// The name must be unique within the attempt. The ID changes only if the operation runs as new: after its
-    /// retention has expired, or after an operator's `forget` or `force`.
+    /// The message ID is derived from the store, the operation's key, the payload and this name, or for an unnamed
+    /// message the number of unnamed messages sent before it. If the operation runs again, as after a restore, an equal
+    /// payload therefore has the same ID. Only an operator's `force` changes that ID.
     pub fn named(mut self, name: impl Into<Cow<'static, str>>) -> Self {
         self.name = Some(name.into());
         self

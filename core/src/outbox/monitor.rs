@@ -3,19 +3,21 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::id_seeds::IdSeeds;
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
 use crate::message::id::Scope;
 use crate::store::queue::{Counts, Entry, QueueName};
 use crate::store::system_tables::{
-    find, is_consumer_queue, is_internal, pause_queue, queue_scope, with_internal_queues,
+    find, is_consumer_queue, is_internal, is_job_queue, pause_queue, queue_scope, with_internal_queues,
 };
+use crate::store::timed::TimedStore;
 use crate::store::{DedupStore, LocalState};
 use crate::task;
 
@@ -37,6 +39,9 @@ pub(crate) struct OutboxMonitor {
     total: Level,
     /// Set if this guards a job queue, which changes the wording of errors and warnings.
     is_job_queue: bool,
+    /// Set for the worker of a queue that handlers can fill. It waits for no job queue, because that could deadlock.
+    ignores_job_queues: bool,
+    pub(super) seeds: IdSeeds,
     /// The undeclared queues that no worker or relay holds, each with the time when that was first seen. The time is
     /// `None` once the warning is logged.
     orphans: Mutex<BTreeMap<QueueName, Option<Duration>>>,
@@ -56,6 +61,9 @@ type Refresh = (Duration, Result<(), StoreError>);
 struct DeclaredDestination {
     queue: QueueName,
     level: Level,
+    /// The limit of a job queue, which is known once a job has been sent to it. Until then, a full queue stops no handler,
+    /// because a service offers its job queues also to the consumers that never use them.
+    job_bound: OnceLock<Bound>,
     /// Wakes the destination's relay.
     relay: Arc<Notify>,
     /// When the queue was first seen without a holder. The age of its entries is not enough, because after a restart
@@ -102,9 +110,8 @@ impl Level {
     }
 
     /// Returns the limit that is reached, and its unit.
-    fn reached_limit(&self) -> Option<(u64, &'static str)> {
-        let limits =
-            [(&self.messages, self.bound.messages, "messages"), (&self.bytes, self.bound.bytes, "bytes")];
+    fn reached_limit(&self, bound: Bound) -> Option<(u64, &'static str)> {
+        let limits = [(&self.messages, bound.messages, "messages"), (&self.bytes, bound.bytes, "bytes")];
         limits
             .into_iter()
             .find(|(now, max, _)| now.load(Ordering::Relaxed) >= *max)
@@ -132,6 +139,7 @@ impl OutboxMonitor {
                     .unwrap_or_default(),
                 queue,
                 level: Level::new(*bound)?,
+                job_bound: OnceLock::new(),
                 relay,
                 unheld_since: Mutex::default(),
                 is_unattended: AtomicBool::new(false),
@@ -140,6 +148,7 @@ impl OutboxMonitor {
         let destinations = outbox.destinations.iter().map(declared).collect::<Result<_, InvalidSetting>>()?;
         Ok(Self {
             total: Level::new(outbox.total)?,
+            seeds: IdSeeds::new(TimedStore::new(Arc::clone(&store), Arc::clone(&clock), REFRESH_TIMEOUT)),
             outbox,
             store,
             destinations,
@@ -147,6 +156,7 @@ impl OutboxMonitor {
             last_refresh: Mutex::default(),
             refresh_lock: tokio::sync::Mutex::default(),
             is_job_queue: false,
+            ignores_job_queues: false,
             orphans: Mutex::default(),
             watched: Once::new(),
         })
@@ -155,6 +165,37 @@ impl OutboxMonitor {
     pub(crate) const fn for_jobs(mut self) -> Self {
         self.is_job_queue = true;
         self
+    }
+
+    /// Prepares the monitor for the handlers of `queue`.
+    pub(crate) fn for_reader_of(mut self, queue: &QueueName) -> Self {
+        self.ignores_job_queues = is_job_queue(queue) || self.find(queue.as_str()).is_some();
+        self.set_job_bound(queue, Bound::NONE);
+        self
+    }
+
+    pub(super) fn set_job_bound(&self, queue: &QueueName, bound: Bound) {
+        if let Some(declared) = self.declared(queue) {
+            declared.job_bound.get_or_init(|| bound);
+        }
+    }
+
+    fn declared(&self, queue: &QueueName) -> Option<&DeclaredDestination> {
+        self.destinations.iter().find(|declared| declared.queue == *queue)
+    }
+
+    fn ignores(&self, queue: &QueueName) -> bool {
+        let has_jobs = || self.declared(queue).is_some_and(|declared| declared.job_bound.get().is_some());
+        self.ignores_job_queues && (is_job_queue(queue) || has_jobs())
+    }
+
+    /// A limit that the program has set for the destination takes precedence over that of a job queue.
+    fn bound(&self, declared: &DeclaredDestination) -> Bound {
+        match declared.job_bound.get() {
+            _ if self.ignores(&declared.queue) => Bound::NONE,
+            Some(bound) if declared.level.bound == Bound::default() => *bound,
+            _ => declared.level.bound,
+        }
     }
 
     /// Records whether the job worker has been told to stop, after which no outbox reports its queue as unattended.
@@ -166,11 +207,7 @@ impl OutboxMonitor {
 
     /// Returns the estimated number and size of the messages that wait in `queue`.
     pub(crate) fn waiting(&self, queue: &QueueName) -> (u64, u64) {
-        let level = self
-            .destinations
-            .iter()
-            .find(|declared| declared.queue == *queue)
-            .map(|declared| &declared.level);
+        let level = self.declared(queue).map(|declared| &declared.level);
         level.map_or((0, 0), |level| {
             (level.messages.load(Ordering::Relaxed), level.bytes.load(Ordering::Relaxed))
         })
@@ -197,8 +234,10 @@ impl OutboxMonitor {
     /// Records that `entries` are durable, and wakes their relays.
     pub(crate) fn record_stored(&self, entries: &[Entry]) {
         for entry in entries {
-            self.total.add(entry);
-            if let Some(declared) = self.destinations.iter().find(|declared| declared.queue == entry.queue) {
+            if !self.ignores(&entry.queue) {
+                self.total.add(entry);
+            }
+            if let Some(declared) = self.declared(&entry.queue) {
                 declared.level.add(entry);
                 declared.relay.notify_one();
             }
@@ -213,6 +252,11 @@ impl OutboxMonitor {
             let outbox = Arc::downgrade(self);
             let clock = Arc::clone(&self.clock);
             task::spawn_on(&runtime, async move {
+                // The store gets its ID now, so that a backup from before the first message has it.
+                if let Some(outbox) = outbox.upgrade().filter(|outbox| !outbox.is_job_queue) {
+                    // The first claim reports any error.
+                    let _ = outbox.load_id_seeds().await;
+                }
                 loop {
                     clock.sleep(NO_RELAY_AFTER / 2).await;
                     let Some(outbox) = outbox.upgrade() else { return };
@@ -242,6 +286,19 @@ impl OutboxMonitor {
     pub(crate) async fn check_capacity(self: &Arc<Self>) -> Result<(), StoreError> {
         self.watch();
         self.refresh().await
+    }
+
+    /// Reads what the IDs of sent messages depend on, unless the last counts show no change.
+    pub(crate) async fn load_id_seeds(&self) -> Result<(), StoreError> {
+        self.seeds.load().await
+    }
+
+    /// Reads the counts and the seeds again, because an operator may just have forced a message.
+    pub(crate) async fn reload_id_seeds(&self) {
+        self.expire_counts();
+        // The seeds that are loaded already remain usable.
+        let _ = self.refresh().await;
+        let _ = self.seeds.load().await;
     }
 
     /// Makes the next check read the counts from the store.
@@ -285,6 +342,7 @@ impl OutboxMonitor {
     fn update(&self, counts: &[Counts]) {
         let now = self.clock.monotonic();
         self.warn_of_orphaned_queues(counts, now);
+        self.seeds.observe(counts);
         let counts: &[_] = &counts
             .iter()
             .filter(|queue_counts| !is_internal(&queue_counts.queue))
@@ -294,7 +352,7 @@ impl OutboxMonitor {
         // The messages that wait for a retry have their own limit.
         let waiting = counts
             .iter()
-            .filter(|counts| !is_consumer_queue(&counts.queue))
+            .filter(|counts| !is_consumer_queue(&counts.queue) && !self.ignores(&counts.queue))
             .map(|queue| (queue.waiting, queue.bytes));
         let dead = counts
             .iter()
@@ -376,15 +434,16 @@ impl OutboxMonitor {
             true => ("queue", "worker", "this queue's `bound`"),
             false => ("outbox", "relay", "`Outbox::total`"),
         };
-        let full_destination = self.destinations.iter().find_map(|DeclaredDestination { queue, level, .. }| {
-            let (max, unit) = level.reached_limit()?;
+        let full_destination = self.destinations.iter().find_map(|declared| {
+            let (max, unit) = declared.level.reached_limit(self.bound(declared))?;
+            let reader = if declared.job_bound.get().is_some() { "worker" } else { reader };
             Some(format!(
                 "the {component} is full: {max} {unit} wait for {:?}; run its {reader}, or raise its limit",
-                queue.as_str()
+                declared.queue.as_str()
             ))
         });
         let message = full_destination.or_else(|| {
-            let (max, unit) = self.total.reached_limit()?;
+            let (max, unit) = self.total.reached_limit(self.total.bound)?;
             let counts_dead_letters = self.outbox.is_total_explicit;
             let discard = if counts_dead_letters { "resend or discard dead letters, " } else { "" };
             Some(format!(

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::{Message, Outbox, SendError, Sender};
-use crate::claim::Fence;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::idempotent::{Answer, Idempotent, RunError};
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
@@ -95,7 +94,7 @@ impl Producer {
 
     /// Stores `message` in the outbox, unless a message with this `id` was already sent to the same destination. The
     /// ID is recorded in the scope `outbox:DESTINATION`, and the receiver sees a UUID instead. Once the ID has expired, a
-    /// call sends the message again under another UUID, so put your own ID into the message too.
+    /// call sends the message again, under the same UUID if its payload is equal.
     ///
     /// # Errors
     /// See [`ProduceError`]. It is always safe to repeat the call with the same ID, also after dropping its future.
@@ -107,7 +106,7 @@ impl Producer {
         let flow = &self.0.flow;
         let fingerprint = message.fingerprint();
         // Validate before the claim, whose fingerprint would make the corrected message a conflict.
-        let trial = Sender::new(flow.outbox.clone(), key.clone(), Fence::default());
+        let trial = Sender::new(flow.outbox.clone(), key.clone());
         trial.send(message.clone()).map_err(ProduceError::InvalidMessage)?;
         if super::is_suppressed() {
             return Ok(Produced::New);

@@ -9,7 +9,6 @@ use std::sync::{Mutex, Once, PoisonError};
 use super::Message;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
-use crate::queue_format::JOB_ADDRESS;
 use crate::store::queue::EntryId;
 
 const REMEDY: &str = "use `Idempotent::unique_sender`, or give each event its own key or `Message::named`";
@@ -23,7 +22,7 @@ static SENT: Mutex<[BTreeMap<EntryId, Option<Fingerprint>>; 2]> =
 
 pub(super) fn report(key: &DedupKey, id: EntryId, message: &Message) {
     // A job is deduplicated by its own ID.
-    if message.content.address.as_deref() == Some(JOB_ADDRESS) {
+    if message.job.is_some() {
         return;
     }
     // This also covers a reuse in another process, which can't be detected.

@@ -1,5 +1,6 @@
 //! [`Sender`], which buffers the outbox messages of one run until its outcome is stored.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,6 +15,7 @@ use crate::handler::Steps;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::mode::Mode;
+use crate::store::id_seeds::Seed;
 use crate::store::queue::{Entry, EntryId, MAX_BYTES};
 
 /// The maximum number of messages in one run.
@@ -38,7 +40,7 @@ pub enum SendError {
         /// The destinations that are declared.
         declared: Vec<String>,
     },
-    /// This run has already sent a message with this name, so both would have the same ID.
+    /// This run has already sent a message with this name, so both could have the same ID.
     #[error("this run has already sent a message named {0:?}: give each message its own name")]
     SameName(String),
     /// The handler has already ended.
@@ -69,7 +71,8 @@ pub struct Sender(Arc<Inner>);
 struct Inner {
     outbox: Option<Arc<OutboxMonitor>>,
     key: DedupKey,
-    generation: Fence,
+    /// Set for a claimed run in `Enforce`. Its messages' IDs also depend on this seed and on their payloads.
+    seed: Option<Seed>,
     /// Whether the user chose `key`, and no claim prevents its reuse for other messages.
     may_reuse_ids: bool,
     draft: Mutex<Draft>,
@@ -78,8 +81,9 @@ struct Inner {
 #[derive(Default)]
 struct Draft {
     entries: Vec<Entry>,
-    /// The IDs of all entries except the first. Most runs send one message, and then this allocates nothing.
-    ids: BTreeSet<EntryId>,
+    /// The name of the first named message. Most runs send one message, and then `later_names` allocates nothing.
+    first_name: Option<Cow<'static, str>>,
+    later_names: BTreeSet<Cow<'static, str>>,
     /// The number of unnamed messages so far.
     unnamed: u32,
     bytes: usize,
@@ -96,27 +100,33 @@ impl Draft {
     fn new() -> Mutex<Self> {
         Mutex::new(Self { is_suppressed: is_suppressed(), ..Self::default() })
     }
+
+    /// Returns whether the name is new.
+    fn add_name(&mut self, name: Cow<'static, str>) -> bool {
+        let Some(first) = &self.first_name else {
+            self.first_name = Some(name);
+            return true;
+        };
+        *first != name && self.later_names.insert(name)
+    }
 }
 
 impl Sender {
-    pub(crate) fn new(outbox: Option<Arc<OutboxMonitor>>, key: DedupKey, generation: Fence) -> Self {
-        Self(Arc::new(Inner { outbox, key, generation, may_reuse_ids: false, draft: Draft::new() }))
+    pub(crate) fn new(outbox: Option<Arc<OutboxMonitor>>, key: DedupKey) -> Self {
+        Self(Arc::new(Inner { outbox, key, seed: None, may_reuse_ids: false, draft: Draft::new() }))
     }
 
     /// Creates a sender for a key that the user chose, and that is not claimed.
     pub(crate) fn from_unclaimed_key(outbox: Option<Arc<OutboxMonitor>>, key: DedupKey) -> Self {
-        let generation = Fence::default();
-        Self(Arc::new(Inner { outbox, key, generation, may_reuse_ids: true, draft: Draft::new() }))
+        Self(Arc::new(Inner { outbox, key, seed: None, may_reuse_ids: true, draft: Draft::new() }))
     }
 
     /// Creates the sender for a run under `claim`. Outside `Enforce`, duplicates run too and must produce the same
-    /// message IDs, so the generation is ignored.
+    /// message IDs whatever their payloads, so there is no seed.
     pub(crate) fn from_claim(outbox: Option<Arc<OutboxMonitor>>, claim: &Claim, mode: Mode) -> Self {
-        Self::new(
-            outbox,
-            claim.key.clone(),
-            if mode.is_enforced() { claim.generation } else { Fence::default() },
-        )
+        let key = claim.key.clone();
+        let seed = outbox.as_ref().filter(|_| mode.is_enforced()).and_then(|outbox| outbox.seeds.get(&key));
+        Self(Arc::new(Inner { outbox, key, seed, may_reuse_ids: false, draft: Draft::new() }))
     }
 
     /// For adapters: refuses messages that are sent inside one of `steps`.
@@ -155,7 +165,7 @@ impl Sender {
     /// # Errors
     /// See [`SendError`].
     pub fn send(&self, mut message: Message) -> Result<EntryId, SendError> {
-        let Inner { outbox, key, generation, .. } = &*self.0;
+        let Inner { outbox, key, seed, .. } = &*self.0;
         let outbox = outbox.as_ref().ok_or(SendError::NoOutbox)?;
         let queue = outbox.find(&message.destination).cloned().ok_or_else(|| SendError::Undeclared {
             destination: message.destination.to_string(),
@@ -163,7 +173,7 @@ impl Sender {
         })?;
         self.add_trace(outbox, &mut message);
         message.resolve_ordering_key();
-        let Message { ref name, delay, ref content, .. } = message;
+        let Message { ref name, delay, ref content, job, .. } = message;
         content.check().map_err(SendError::Invalid)?;
         if delay > MAX_DELAY {
             return Err(SendError::Invalid("its delay exceeds ten years"));
@@ -180,14 +190,22 @@ impl Sender {
         if draft.entries.len() >= MAX_MESSAGES || draft.bytes + body.len() > MAX_BYTES {
             return Err(SendError::TooMuch);
         }
-        let id = match name {
-            Some(name) => EntryId::named(key, *generation, name),
-            None => EntryId::counted(key, *generation, draft.unnamed),
-        };
-        if let Some(first) = draft.entries.first().map(|first| first.id)
-            && (first == id || !draft.ids.insert(id))
+        if let Some(name) = name
+            && !draft.add_name(name.clone())
         {
-            return Err(SendError::SameName(name.as_deref().unwrap_or_default().to_owned()));
+            return Err(SendError::SameName(name.to_string()));
+        }
+        let place = || match name {
+            Some(name) => EntryId::named(key, Fence::default(), name),
+            None => EntryId::counted(key, Fence::default(), draft.unnamed),
+        };
+        let id = match (job, seed) {
+            (Some(job), _) => job.id,
+            (None, Some(seed)) => place().with_payload(*seed, content.payload.as_deref()),
+            (None, None) => place(),
+        };
+        if let Some(job) = job {
+            outbox.set_job_bound(&queue, job.bound);
         }
         draft.unnamed += u32::from(name.is_none());
         draft.bytes += body.len();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Undelivered;
 use crate::clock::{Clock, format_utc, jittered};
-use crate::health::{HealthCell, HealthIssue, QueueIssueKind};
+use crate::health::{HealthCell, HealthIssue, IssueText, QueueIssueKind};
 use crate::policy::Backoff;
 use crate::store::queue::QueueName;
 
@@ -56,7 +56,8 @@ impl<'a> Pause<'a> {
         }
         let end =
             end.map(|end| format!("; as it has asked, nothing is sent before {end}")).unwrap_or_default();
-        self.issue().degrade_quietly(format!("the destination {destination:?} is down: {error}{end}"));
+        let reason = IssueText::from(format!("the destination {destination:?} is down"));
+        self.issue().degrade_quietly(reason.then_detail(format_args!(": {error}")).then(end));
     }
 
     /// Records that the destination responded to a delivery that began at `started_at`.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::activity::STALL_AFTER;
-use crate::health::{HealthCell, QueueIssueKind};
+use crate::health::{HealthCell, IssueText, QueueIssueKind};
 use crate::names;
 use crate::store::queue::{EntryId, History, QueueName};
 
@@ -104,15 +104,14 @@ impl<'a> Watchdog<'a> {
         self.postponed_messages.retain(|_, (_, until)| now < *until);
         let retries = self.postponed_messages.first_key_value().map(|(id, (error, _))| {
             let count = self.postponed_messages.len();
-            format!("{queue:?} keeps postponing messages ({count}), such as {id}, and they block their ordering keys: {error}")
+            let reason = format!("{queue:?} keeps postponing messages ({count}), such as {id}, and they block their ordering keys");
+            IssueText::from(reason).then_detail(format_args!(": {error}"))
         });
         self.failures.take_if(|failures| now >= failures.reported_until);
         let failing =
             self.failures.as_ref().filter(|failures| failures.count >= MAX_FAILURES).map(|failures| {
-                format!(
-                    "the last {} deliveries to {queue:?} have all failed: {}",
-                    failures.count, failures.last_error
-                )
+                let reason = format!("the last {} deliveries to {queue:?} have all failed", failures.count);
+                IssueText::from(reason).then_detail(format_args!(": {}", failures.last_error))
             });
         self.report(stall, retries, failing);
     }
@@ -129,7 +128,7 @@ impl<'a> Watchdog<'a> {
         metrics::gauge!(names::RELAY_STALLED, "destination" => self.queue.label()).set(seconds);
     }
 
-    fn report(&self, stall: Option<String>, retries: Option<String>, failing: Option<String>) {
+    fn report(&self, stall: Option<String>, retries: Option<IssueText>, failing: Option<IssueText>) {
         self.health.queue_issue(QueueIssueKind::Failing, self.queue).set_degraded(failing);
         self.health.queue_issue(QueueIssueKind::NoProgress, self.queue).set_degraded(stall);
         self.health.queue_issue(QueueIssueKind::Retries, self.queue).set_degraded(retries);

@@ -28,6 +28,8 @@
 //! | `einmal:unsubscribed` | stored messages whose topics no worker of their scope consumes | JSON |
 //! | `einmal:rebuilds` | the position at which a scope took over from another | JSON |
 //! | `einmal:reruns` | an operator's request to repeat the transactional steps of a message | JSON |
+//! | `einmal:store-id` | a random ID for the store; only the first row counts | JSON |
+//! | `einmal:forced` | an operator's `force` of a message, which gives its outbox messages new IDs | JSON |
 //! | `einmal:archive` | an archived dead letter, with its queue and time | postcard |
 //! | `einmal:redriven` | a batch of redriven messages, with their earlier errors | JSON |
 //! | `einmal:index:<queue>` | a segment of the index of a queue's dead letters | see `operator/index/segment.rs` |
@@ -97,6 +99,11 @@ pub(crate) fn consumer_queue(scope: &Scope) -> QueueName {
 
 pub(crate) fn is_consumer_queue(queue: &QueueName) -> bool {
     queue.as_str().starts_with(CONSUMER_PREFIX)
+}
+
+/// Returns whether `queue` has the default prefix of a job queue.
+pub(crate) fn is_job_queue(queue: &QueueName) -> bool {
+    queue.as_str().starts_with("jobs:")
 }
 
 /// Returns whether the workers of `scope` read `queue`.

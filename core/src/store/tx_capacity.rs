@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, StoreErrorKind};
+use crate::health::IssueText;
 use crate::message::delivery::Position;
 use crate::message::id::DedupKey;
 
@@ -289,13 +290,12 @@ impl TxCapacity {
     }
 
     /// Describes the handler that has run longest, as the end of a health reason. It can belong to any consumer.
-    pub(crate) fn describe_oldest_run(&self, now: Duration) -> Option<String> {
+    pub(crate) fn describe_oldest_run(&self, now: Duration) -> Option<IssueText> {
         let state = self.state();
         let Run { key, began, time_limit } = state.runs.values().min_by_key(|run| run.began)?;
-        Some(format!(
-            ". The oldest handler, for {key}, has run for {} s, and its `time_limit` is {time_limit:?}",
-            now.saturating_sub(*began).as_secs()
-        ))
+        let seconds = now.saturating_sub(*began).as_secs();
+        let handler = IssueText::from(". The oldest handler").then_detail(format_args!(", for {key},"));
+        Some(handler.then(format!(" has run for {seconds} s, and its `time_limit` is {time_limit:?}")))
     }
 
     /// Records that the connections of these slots have probably gone silent.

@@ -23,6 +23,7 @@ use crate::clock::jittered;
 use crate::flow::Message;
 use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::health::IssueText;
 use crate::logs::repeats::log_repeated;
 use crate::names;
 use crate::policy::Backoff;
@@ -150,9 +151,10 @@ pub(super) async fn settle_or_wait(
 
 /// Describes a message for a health issue. The key is included, because a position in a queue does not identify a
 /// message.
-fn describe_message(message: &Message) -> String {
+fn describe_message(message: &Message) -> IssueText {
     let position = message.delivery.position();
-    message.dedup_key().map_or_else(|| position.to_string(), |key| format!("{key} at {position}"))
+    let key = message.dedup_key().map(|key| format!("{key} at ")).unwrap_or_default();
+    IssueText::default().then_detail(key).then(position.to_string())
 }
 
 impl InFlight {
@@ -245,28 +247,27 @@ impl WaitState {
     fn record_uncounted_run(&mut self, shared: &Shared, message: &Message, cause: impl Display) {
         self.uncounted_runs = self.uncounted_runs.saturating_add(1);
         if self.uncounted_runs >= UNCOUNTED_LIMIT {
-            let message = describe_message(message);
             let runs = self.uncounted_runs;
-            let reason =
-                format!("{message} has been tried {runs} times without an attempt being counted: {cause}");
+            let reason = describe_message(message)
+                .then(format!(" has been tried {runs} times without an attempt being counted"))
+                .then_detail(format_args!(": {cause}"));
             self.retries = Some(shared.budget.hold(BlockCause::Retries).with_reason(reason));
         }
     }
 
     /// Returns an explanation if the claim that this delivery waits for is probably not held by a running handler.
     /// Waiting for such a claim does not count as progress.
-    fn stuck_claim_reason(&self, shared: &Shared, message: &Message) -> Option<String> {
+    fn stuck_claim_reason(&self, shared: &Shared, message: &Message) -> Option<IssueText> {
         let policy = &shared.flow.policy;
         match &self.last_error {
-            Some(error) => Some(format!(
-                "{} is still claimed or locked in the store, after: {error}",
+            Some(error) => Some(
                 describe_message(message)
-            )),
+                    .then(" is still claimed or locked in the store")
+                    .then_detail(format_args!(", after: {error}")),
+            ),
             None => (self.duplicate_wait > policy.time_limit() + policy.rules().lease).then(|| {
-                format!(
-                    "{} has been claimed or locked in the store for longer than the handler's time limit",
-                    describe_message(message)
-                )
+                describe_message(message)
+                    .then(" has been claimed or locked in the store for longer than the handler's time limit")
             }),
         }
     }
@@ -307,11 +308,18 @@ impl WaitState {
         let key = message.dedup_key().map(tracing::field::display);
         let position = message.delivery.position();
         let hold = |cause| shared.budget.hold(cause);
+        let reason = match &unsettled {
+            // The error of a handler's transaction can quote the handler.
+            Unsettled::Store(error) if was_claimed => {
+                IssueText::from("the store failed").then_detail(format_args!(": {error}"))
+            }
+            unsettled => unsettled.into(),
+        };
         if self.has_run && !matches!(unsettled, Unsettled::DeadLetter(_) | Unsettled::Cancelled) {
             self.record_uncounted_run(shared, message, &unsettled);
         }
         if !matches!(unsettled, Unsettled::Cancelled) {
-            shared.flow.client.activity.record_setback(unsettled.to_string());
+            shared.flow.client.activity.record_setback(reason.clone());
             // A claim that failed has left nothing behind that a later claim could wait for.
             if self.has_run || !matches!(unsettled, Unsettled::Store(_) | Unsettled::NoIdNow(_)) {
                 self.last_error = Some(unsettled.to_string());
@@ -330,10 +338,9 @@ impl WaitState {
                 log_repeated!(warn, shared.flow.client.repeats, error;
                     key, %position, %error, "the store failed; the message waits for it");
                 let reason = || {
-                    format!(
-                        "{} is retried without an attempt being counted: {error}",
-                        describe_message(message)
-                    )
+                    describe_message(message)
+                        .then(" is retried without an attempt being counted")
+                        .then_detail(format_args!(": {error}"))
                 };
                 self.retries.get_or_insert_with(|| hold(BlockCause::Retries).with_reason(reason()));
                 self.store = Some(hold(BlockCause::Store));
@@ -342,18 +349,17 @@ impl WaitState {
             Unsettled::Store(error) => {
                 log_repeated!(warn, shared.flow.client.repeats, error;
                     key, %position, %error, "the store failed; the message waits for it");
-                self.store = Some(hold(BlockCause::Store).with_reason(format!("the store failed: {error}")));
+                self.store = Some(hold(BlockCause::Store).with_reason(reason));
                 return Some(self.next_delay(shared, OUTAGE_MAX_DELAY));
             }
-            Unsettled::DeadLetter(error) => {
+            Unsettled::DeadLetter(_) => {
                 self.store = None;
-                self.dead_letter = Some(hold(BlockCause::DeadLetters).with_reason(error.to_string()));
+                self.dead_letter = Some(hold(BlockCause::DeadLetters).with_reason(reason));
                 OUTAGE_MAX_DELAY
             }
             Unsettled::NoIdNow(not_now) => {
                 log_repeated!(warn, shared.flow.client.repeats, not_now;
                     %position, %not_now, "the message ID lookup is unavailable; the message waits");
-                let reason = format!("the message ID lookup is unavailable: {not_now}");
                 self.id_lookup = Some(hold(BlockCause::IdLookup).with_reason(reason));
                 OUTAGE_MAX_DELAY
             }

@@ -34,7 +34,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
-use einmal_app::jobs::{Enqueued, JobError};
+use einmal_app::jobs::JobError;
 use einmal_app::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use einmal_app::{Bytes, Consumer, Fingerprint, FingerprintPolicy, Job, Jobs, Json, Message, Mqtt, Policy};
 use einmal_app::{Scope, Sender, Service, SledConfig, SledStore, handler};
@@ -60,12 +60,11 @@ async fn accept(State(jobs): State<Jobs>, body: Bytes) -> StatusCode {
     // Both inputs need the same kind of fingerprint, or a reused ID could pass for a duplicate.
     let fingerprint = Fingerprint::canonical_json(Some(&body), &[]);
     let job = Job::new(reading.id, body).ordering_key(reading.sensor).compared_by(Some(fingerprint));
-    // `Ok` alone does not mean that the reading is stored.
     match jobs.enqueue(job).await {
-        Ok(Enqueued::New | Enqueued::Known(_)) => StatusCode::ACCEPTED,
-        Ok(Enqueued::Conflict) => StatusCode::CONFLICT,
+        Ok(_) => StatusCode::ACCEPTED,
+        Err(JobError::Conflict(_)) => StatusCode::CONFLICT,
         Err(JobError::Id(_)) => StatusCode::BAD_REQUEST,
-        Ok(Enqueued::InProgress) | Err(_) => StatusCode::SERVICE_UNAVAILABLE,
+        Err(_) => StatusCode::SERVICE_UNAVAILABLE,
     }
 }
 

@@ -85,7 +85,7 @@ async fn store_request(
     let _permit = route.claim_permits.acquire().await;
     let _task_token = route.config.tasks.enter().ok_or_else(problem::draining)?;
     let jobs = acceptor.jobs.in_scope(key.scope().clone());
-    match jobs.__private_enqueue(job.compared_by(Some(fingerprint))).await {
+    match jobs.enqueue(job.compared_by(Some(fingerprint))).await {
         Ok(Enqueued::New) => Ok(None),
         Ok(Enqueued::Known(status)) => Ok(Some(status)),
         Ok(Enqueued::InProgress) => Err(problem::in_progress(acceptor.settings.retry_after)),

@@ -5,13 +5,14 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::claim::Token;
 use einmal::store::queue::{
-    BlockedKeysPage, FirstEntry, Handover, HandoverResponse, InOrderQueue, QueueName, Take, TakenBatch, Wake,
+    BlockedKeysPage, EntryId, FirstEntry, Handover, HandoverResponse, InOrderQueue, Listed, QueueName, Take,
+    TakenBatch, Wake,
 };
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use super::{
-    Result, by_number, clamp_limit, entry_numbers, hand_over, placeholders, pooled, rows, with_remedy,
+    Result, by_id, by_number, clamp_limit, entry_numbers, hand_over, placeholders, pooled, rows, with_remedy,
 };
 use crate::config::Names;
 use crate::durability::preserve_commit_level;
@@ -46,6 +47,7 @@ pub(super) struct Statements {
     keys: String,
     count: String,
     next_due: String,
+    pub(super) next_with_id: String,
     prioritize: String,
     wake: String,
     wake_soonest: String,
@@ -62,6 +64,7 @@ impl Statements {
             keys: call("keys", 3),
             count: call("count", 2),
             next_due: names.render(NEXT_DUE),
+            next_with_id: by_id::statement(names),
             prioritize: names.render(PRIORITIZE),
             wake: preserve_commit_level(&call("wake", 3)),
             wake_soonest: preserve_commit_level(&call("wake_soonest", 3)),
@@ -159,6 +162,15 @@ impl InOrderQueue for PostgresStore {
         let due_in =
             |row: &Row| Some(row.try_get::<_, Option<i64>>(0).ok()?.map_or(Duration::MAX, rows::duration));
         rows.iter().map(due_in).collect::<Option<_>>().ok_or_else(unexpected_response)
+    }
+
+    async fn __private_next_with_id(
+        &self,
+        queue: &QueueName,
+        id: EntryId,
+        after: u64,
+    ) -> Result<Option<(Listed, Duration)>> {
+        by_id::next(self, queue, id, after).await
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {

@@ -140,10 +140,18 @@ pub(super) fn start(kind: ListKind, after: Option<&[u8]>) -> Result<Vec<i64>, St
     }
 }
 
-/// Also returns the remaining delays, which the server reports as negative ages.
+/// The server reports a remaining delay as a negative age.
+fn delay(row: &Row) -> Option<Duration> {
+    Some(duration(row.try_get::<_, i64>(3).ok()?.saturating_neg()))
+}
+
+pub(super) fn entry_with_delay(row: &Row) -> Option<(Listed, Duration)> {
+    entry(row).zip(delay(row))
+}
+
+/// Also returns the remaining delays.
 pub(super) fn waiting_page(rows: &[Row]) -> Option<(Page, Vec<Duration>)> {
     let page = page(rows)?;
-    let delay = |row: &Row| Some(duration(row.try_get::<_, i64>(3).ok()?.saturating_neg()));
     let delays = rows.iter().take(page.entries.len()).map(delay).collect::<Option<_>>()?;
     Some((page, delays))
 }

@@ -100,6 +100,25 @@ const STEPS: &[Step] = &[
         lock: None,
         sql: include_str!("../sql/additive/purge_from.sql"),
     },
+    // Only the IDs of jobs that were stored with a transaction end with these bytes.
+    Step {
+        name: "queue_ready_sent",
+        requires: "queue_meta",
+        lock: Some(TableLock::share("queue_ready")),
+        sql: "CREATE INDEX IF NOT EXISTS @+queue_ready_sent ON @@queue_ready (id) WHERE substr(id, 14) = 'job'::bytea;",
+    },
+    Step {
+        name: "queue_delayed_sent",
+        requires: "queue_meta",
+        lock: Some(TableLock::share("queue_delayed")),
+        sql: "CREATE INDEX IF NOT EXISTS @+queue_delayed_sent ON @@queue_delayed (id) WHERE substr(id, 14) = 'job'::bytea;",
+    },
+    Step {
+        name: "queue_aside_sent",
+        requires: "queue_meta",
+        lock: Some(TableLock::share("queue_aside")),
+        sql: "CREATE INDEX IF NOT EXISTS @+queue_aside_sent ON @@queue_aside (id) WHERE substr(id, 14) = 'job'::bytea;",
+    },
 ];
 
 /// The lock timeouts of successive tries at a step, which then start over. Workers queue up behind a step that waits
@@ -148,13 +167,8 @@ impl Step {
 /// | `markers` | the Kafka offsets that each partition's last eight workers may have started, for 30 days | `records` |
 /// | `queue_reserved` | the jobs and stored messages that each worker has taken | `queue_holders` |
 ///
-/// Two steps build an index, and writes to the queue wait meanwhile. If millions of messages are waiting, build the
-/// indexes beforehand:
-///
-/// ```sql
-/// CREATE INDEX CONCURRENTLY queue_ready_accepted ON einmal.queue_ready (ordering) WHERE noted;
-/// CREATE INDEX CONCURRENTLY queue_delayed_accepted ON einmal.queue_delayed (ordering) WHERE noted;
-/// ```
+/// Five steps build an index, and writes to the queue wait meanwhile. If millions of messages are waiting, run their
+/// `CREATE INDEX` statements beforehand, with `CONCURRENTLY`.
 #[must_use]
 pub fn additive_migrations(config: &PostgresConfig) -> Vec<AdditiveMigration> {
     STEPS

@@ -19,13 +19,16 @@ use crate::common::pooler::Pooler;
 use crate::common::{WAIT_TIMEOUT, claim, connect_error, until_row};
 use crate::queue::pools::take_in_pool_and_cancel;
 
-const ALL_STEPS: [&str; 9] = [
+const ALL_STEPS: [&str; 12] = [
     "step_purge_from",
     "step_queue_amend",
+    "step_queue_aside_sent",
     "step_queue_delayed_accepted",
+    "step_queue_delayed_sent",
     "step_queue_in_order",
     "step_queue_pool",
     "step_queue_ready_accepted",
+    "step_queue_ready_sent",
     "step_queue_replica_identity",
     "step_replica_identity",
     "step_single_write",

@@ -5,17 +5,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use einmal::claim::Token;
 use einmal::store::queue::{
-    BlockedKeysPage, Entry, FirstEntry, Handover, HandoverKind, HandoverResponse, InOrderQueue, MAX_BYTES,
-    QueueName, Take, TakenBatch, Wake,
+    BlockedKeysPage, Entry, EntryId, FirstEntry, Handover, HandoverKind, HandoverResponse, InOrderQueue,
+    Listed, MAX_BYTES, QueueName, Take, TakenBatch, Wake,
 };
 
 use super::reply::ReplyReader;
-use super::{accept_argument, bytes, encode_history, entry_arguments, text};
+use super::{accept_argument, bytes, encode_history, entry_arguments, number, text};
 use crate::batch::StoreResult;
 use crate::client::error::CallError;
 use crate::scripts::{
-    BLOCKED_KEYS, COUNT_BLOCKED_KEYS, FIRST_ENTRIES, HAND_OVER, HAND_OVER_WHEN_FULL, NEXT_DUE, TAKE_IN_ORDER,
-    WAKE,
+    BLOCKED_KEYS, COUNT_BLOCKED_KEYS, FIRST_ENTRIES, HAND_OVER, HAND_OVER_WHEN_FULL, NEXT_DUE, NEXT_WITH_ID,
+    TAKE_IN_ORDER, WAKE,
 };
 use crate::store::RedisStore;
 
@@ -114,6 +114,18 @@ impl InOrderQueue for RedisStore {
 
     async fn __private_next_due(&self, queues: &[QueueName]) -> StoreResult<Vec<Duration>> {
         self.run_script(&NEXT_DUE, queues.iter().map(text).collect(), false, ReplyReader::due_times).await
+    }
+
+    async fn __private_next_with_id(
+        &self,
+        queue: &QueueName,
+        id: EntryId,
+        after: u64,
+    ) -> StoreResult<Option<(Listed, Duration)>> {
+        let arguments = vec![text(queue), bytes(id.as_bytes()), bytes(number(after))];
+        self.run_script(&NEXT_WITH_ID, arguments, false, ReplyReader::entries_with_delays)
+            .await
+            .map(|mut found| found.pop())
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> StoreResult<()> {

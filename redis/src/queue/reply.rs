@@ -108,6 +108,17 @@ impl ReplyReader {
         Some(found)
     }
 
+    pub(super) fn entries_with_delays(mut self) -> Option<Vec<(Listed, Duration)>> {
+        let mut found = Vec::new();
+        while !self.is_at_end() {
+            let number = read_f64_as_u64(&mut &self.bytes()?[..])?;
+            let Row { id, age, delay, history, .. } = self.row()?;
+            let body = self.bytes()?;
+            found.push((Listed { number, id, body, age, history, reason: None }, delay));
+        }
+        Some(found)
+    }
+
     pub(super) fn count(&mut self) -> Option<u64> {
         self.next()
     }

@@ -184,6 +184,15 @@ impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
         self.faults.inject(Method::Get, self.inner_in_order()?.__private_next_due(queues)).await
     }
 
+    async fn __private_next_with_id(
+        &self,
+        queue: &QueueName,
+        id: EntryId,
+        after: u64,
+    ) -> Result<Option<(Listed, Duration)>> {
+        self.faults.inject(Method::Get, self.inner_in_order()?.__private_next_with_id(queue, id, after)).await
+    }
+
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
         self.faults.inject(Method::Get, self.inner_in_order()?.prioritize(queue, orders)).await
     }

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use serde_json::Value;
 
 use super::{IdError, source};
-use crate::error::ErrorChain;
+use crate::error::{ErrorChain, without_secrets};
 use crate::logs::escape::escaped;
 use crate::message::delivery::Delivery;
 use crate::message::id::MessageId;
@@ -43,7 +43,7 @@ impl NotNow {
     /// Creates an error with the given reason.
     #[must_use]
     pub fn new(reason: impl Into<String>) -> Self {
-        Self(reason.into())
+        Self(without_secrets(reason.into()))
     }
 }
 

@@ -58,8 +58,8 @@ impl Operator {
                 _ => false,
             };
         redaction.end_place(|| format!("record \"{}\" of \"{}\"", key.id().as_str(), key.scope().as_str()));
-        // The queue entry of an accepted key has already been reported.
-        if !matches || is_known && record.is_accepted() {
+        // The queue entry of an accepted key has already been reported, and so has a dead letter that remains.
+        if !matches || is_known && record.is_accepted() || redaction.spared.contains(&key) {
             return Ok(());
         }
         let name = format!(

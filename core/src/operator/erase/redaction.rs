@@ -38,7 +38,9 @@ pub(crate) struct Redaction<'a> {
     pub(crate) report: ErasureReport,
     /// The keys of the erased messages. Their errors and results are erased whatever they contain.
     pub(crate) keys: HashSet<DedupKey>,
-    /// Those of them whose steps match.
+    /// The keys of the dead letters that remain. A redrive needs their records and steps.
+    pub(super) spared: HashSet<DedupKey>,
+    /// Those of the erased messages whose steps match.
     pub(super) matched_in_steps: HashSet<DedupKey>,
     /// The number of erased events for the table and order hash of each original.
     pub(super) erased_references: HashMap<(QueueName, u64), usize>,
@@ -58,6 +60,7 @@ impl<'a> Redaction<'a> {
             is_preview,
             report: ErasureReport::default(),
             keys: HashSet::new(),
+            spared: HashSet::new(),
             matched_in_steps: HashSet::new(),
             erased_references: HashMap::new(),
             split_messages: SplitMessages::default(),

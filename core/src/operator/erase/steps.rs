@@ -39,7 +39,7 @@ impl Operator {
         keys.sort();
         for key in keys {
             let steps = self.store.steps_of(&key).await?;
-            if steps.is_empty() || redaction.keeps_steps(&key) {
+            if steps.is_empty() || redaction.keeps_steps(&key) || redaction.spared.contains(&key) {
                 continue;
             }
             let name = format!(

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 
 use bytes::Bytes;
 
-use super::{EntryChange, Kind, MAX_PAGE_SIZE, StoredEntry};
+use super::{EntryChange, Kind, MAX_PAGE_SIZE, StoredEntry, is_own_work};
 use crate::error::StoreError;
 use crate::operator::erase::{Match, Redaction};
 use crate::operator::{Obstacle, Operator, Result, join_calls};
@@ -80,7 +80,9 @@ impl Operator {
         redaction: &Redaction<'_>,
         blocked: &mut BTreeSet<u64>,
     ) -> Result<Option<Obstacle>> {
-        if !redaction.erasure.cancels_pending && !stored.is_redriven && !stored.is_placeholder() {
+        let is_erased_with_dead_letters =
+            (stored.is_redriven || stored.is_placeholder()) && !is_own_work(queue);
+        if !redaction.erasure.cancels_pending && !is_erased_with_dead_letters {
             return Ok(Some(Obstacle::Pending));
         }
         let store_time = self.call(self.store.store_time()).await?;

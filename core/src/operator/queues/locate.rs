@@ -10,14 +10,14 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::blocked::BlockedScan;
-use super::{Inspected, MAX_PAGE_SIZE, QueueEntry, StoredEntry, from_hex, is_job_queue, key_in_queue};
+use super::{Inspected, MAX_PAGE_SIZE, QueueEntry, StoredEntry, from_hex, key_in_queue};
 use crate::claim::{Phase, Record};
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::operator::{KeyHistory, Operator, Result};
 use crate::queue_format::entry_id;
 use crate::store::queue::{NoteRequest, QueueName};
-use crate::store::system_tables::{is_consumer_queue, is_internal, is_queue_of};
+use crate::store::system_tables::{is_consumer_queue, is_internal, is_job_queue, is_queue_of};
 
 /// A message or job that waits in the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -14,7 +14,7 @@ use super::blocked::BlockedScan;
 use super::holders::Holder;
 use super::subscriptions::{StoredSource, mark};
 use super::waits::{Head, Reason, Sample};
-use super::{EntryPage, StoredEntry, invalid_cursor, is_job_queue, user_queue};
+use super::{EntryPage, StoredEntry, invalid_cursor, user_queue};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
@@ -22,7 +22,7 @@ use crate::operator::grouping::Pattern;
 use crate::operator::{Operator, Report, Result, join_calls, pause};
 use crate::queue_format::empty_key_order;
 use crate::store::queue::{Counts, QueueName};
-use crate::store::system_tables::{find, is_queue_of, queue_scope};
+use crate::store::system_tables::{find, is_job_queue, is_queue_of, queue_scope};
 
 /// A consumer reads its queue only while that has entries, and needs a moment to notice the first.
 const WORKER_EXPECTED_AFTER: Duration = Duration::from_secs(5);

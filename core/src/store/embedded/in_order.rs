@@ -16,8 +16,8 @@ use super::writer::{MAX_WRITES, PendingBatch, Writer, WriterJob};
 use crate::claim::Token;
 use crate::error::StoreError;
 use crate::store::queue::{
-    AcceptAnswer, BlockedKeysPage, FirstEntry, Handover, HandoverResponse, InOrderQueue, QueueName, Take,
-    TakenBatch, Wake,
+    AcceptAnswer, BlockedKeysPage, EntryId, FirstEntry, Handover, HandoverResponse, InOrderQueue, Listed,
+    QueueName, Take, TakenBatch, Wake,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -108,6 +108,16 @@ impl<E: Engine> InOrderQueue for EmbeddedStore<E> {
     async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
         let queues = queues.to_vec();
         self.access(0, move |access| Ok(access.next_due(&queues))).await
+    }
+
+    async fn __private_next_with_id(
+        &self,
+        queue: &QueueName,
+        id: EntryId,
+        after: u64,
+    ) -> Result<Option<(Listed, Duration)>> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.next_with_id(&queue, id, after)).await
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {

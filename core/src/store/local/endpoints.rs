@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use self::failures::{Failure, Failures};
 use super::TrackedStore;
-use crate::error::{MAX_REASON_LEN, StoreError, without_middle};
+use crate::error::{ErrorChain, StoreError};
 use crate::health::{HealthCell, HealthGauges, IssueKind};
 use crate::message::id::{DedupKey, Scope};
 use crate::store::system_tables::{MAX_REPORT_AGE, REQUEST_LIFETIME, Table, WATCHERS};
@@ -151,7 +151,7 @@ impl Endpoint {
 
     /// Records a failed run.
     pub fn record_failure(&self, key: &DedupKey, error: &str) {
-        let error = without_middle(error, MAX_REASON_LEN);
+        let error = ErrorChain::from_display(error).shortened();
         let key = key.clone();
         let group = (self.group)(&error);
         // In the mode `Off`, no claim starts the task that later clears the issue.
@@ -166,7 +166,7 @@ impl Endpoint {
     fn update_health(&self, failures: &mut Failures) {
         failures.expire(self.store.clock.monotonic(), self.done.load(Ordering::Relaxed));
         self.has_failures.store(!failures.is_empty(), Ordering::Relaxed);
-        let reason = failures.reason(&self.identity.scope).or_else(|| self.hanging_handler());
+        let reason = failures.reason(&self.identity.scope).or_else(|| self.hanging_handler().map(Into::into));
         self.health.issue(IssueKind::FailingHandler).set_degraded(reason);
     }
 
@@ -176,7 +176,9 @@ impl Endpoint {
             obeys_pause: self.identity.obeys_pause && self.store.mode.get().is_enforced(),
             done: self.done.load(Ordering::Relaxed),
             failed_attempts,
-            issues: [self.health.read().reasons, self.store.local.health().read().reasons].concat(),
+            issues: [&self.health, self.store.local.health()]
+                .map(|health| health.read_with_details().reasons)
+                .concat(),
             ..self.identity.clone()
         }
     }

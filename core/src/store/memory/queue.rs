@@ -288,6 +288,15 @@ impl InOrderQueue for MemoryStore {
         Ok(self.access(|access| access.next_due(queues)))
     }
 
+    async fn __private_next_with_id(
+        &self,
+        queue: &QueueName,
+        id: EntryId,
+        after: u64,
+    ) -> Result<Option<(Listed, Duration)>> {
+        self.access(|access| access.next_with_id(queue, id, after))
+    }
+
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
         self.access(|access| {
             access.prioritize(queue, &orders);

@@ -17,6 +17,9 @@ use crate::message::id::{DedupKey, MAX_LEN, check};
 /// a [job](crate::jobs::MAX_JOB) can be larger.
 pub const MAX_BYTES: usize = 16 << 20;
 
+/// The end of an indexed entry's ID. The SQL and Lua of the shared stores repeat it.
+const INDEXED_SUFFIX: [u8; 3] = *b"job";
+
 /// The name of a queue: 1 to 255 bytes without control characters. The queue of an outbox destination is named after
 /// the destination.
 ///
@@ -95,18 +98,40 @@ impl EntryId {
         Self::derive(key, generation, b'#', &count.to_be_bytes())
     }
 
+    /// Derives the ID of an outbox message from the ID of its place in its operation, a `seed`, and its payload.
+    pub(crate) fn with_payload(self, seed: [u8; 16], payload: Option<&[u8]>) -> Self {
+        let hash = Sha256::new().chain_update(self.0).chain_update(seed);
+        Self::from_hash(
+            hash.chain_update([u8::from(payload.is_some())]).chain_update(payload.unwrap_or_default()),
+        )
+    }
+
     fn derive(key: &DedupKey, generation: Fence, kind: u8, name: &[u8]) -> Self {
         // The hash input is unambiguous: the encoded key is length-prefixed, and only the last field varies in
         // length.
         let mut hash = Sha256::new();
         key.encode_with(|part| hash.update(part));
         hash.update(generation.get().to_be_bytes());
-        let hash: [u8; 32] = hash.chain_update([kind]).chain_update(name).finalize().into();
+        Self::from_hash(hash.chain_update([kind]).chain_update(name))
+    }
+
+    fn from_hash(hash: Sha256) -> Self {
+        let hash: [u8; 32] = hash.finalize().into();
         Self(
             uuid::Builder::from_custom_bytes(hash.first_chunk().copied().unwrap_or_default())
                 .into_uuid()
                 .into_bytes(),
         )
+    }
+
+    /// Returns a variant of the ID that stores index. Only these are indexed, so that outbox messages cost no more.
+    pub(crate) fn indexed(mut self) -> Self {
+        self.0.last_chunk_mut().into_iter().for_each(|suffix| *suffix = INDEXED_SUFFIX);
+        self
+    }
+
+    pub(crate) fn is_indexed(&self) -> bool {
+        self.0.ends_with(&INDEXED_SUFFIX)
     }
 
     /// Restores an ID from the bytes that a store has persisted.
@@ -209,6 +234,9 @@ mod tests {
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let named = |generation, name| EntryId::named(&key, Fence::new(generation), name);
         assert_eq!(named(7, "invoice").to_string(), "92993adc-343a-8965-ad88-e03b743bb9ff");
+        let sent = |payload| named(0, "invoice").with_payload([7; 16], payload);
+        assert_eq!(sent(Some(&b"{}"[..])).to_string(), "b6acfa83-437d-8a7c-9ba2-14f469ecfaa0");
+        assert_ne!(sent(Some(&[])), sent(None));
         assert_ne!(named(7, "invoice"), named(8, "invoice"));
         assert_ne!(named(7, "\0\0\0\0"), EntryId::counted(&key, Fence::new(7), 0));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use super::{AcceptRequest, History, Listed, QueueName, Take, TakenBatch};
+use super::{AcceptRequest, EntryId, History, Listed, QueueName, Take, TakenBatch};
 use crate::claim::Token;
 use crate::error::StoreError;
 
@@ -107,6 +107,20 @@ pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     async fn __private_next_due(&self, _queues: &[QueueName]) -> Result<Vec<Duration>, StoreError> {
         Ok(Vec::new())
+    }
+
+    /// Returns the waiting entry with `id` that has the lowest number above `after`, and its remaining delay. The ID
+    /// ends with the bytes `job`, and the entry was not accepted. The cost must not depend on the length of the queue.
+    ///
+    /// The default finds nothing, so that only an operator can cancel a job that was stored with a transaction.
+    #[doc(hidden)]
+    async fn __private_next_with_id(
+        &self,
+        _queue: &QueueName,
+        _id: EntryId,
+        _after: u64,
+    ) -> Result<Option<(Listed, Duration)>, StoreError> {
+        Ok(None)
     }
 }
 

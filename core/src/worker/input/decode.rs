@@ -23,6 +23,7 @@ use super::erased::{AnySource, ErasedIncoming};
 use super::shared_ack;
 use crate::flow::Message;
 use crate::flow::admission::decode;
+use crate::health::IssueText;
 use crate::logs::repeats::log_repeated;
 use crate::message::delivery::Delivery;
 use crate::policy::Backoff;
@@ -229,7 +230,8 @@ async fn decode_with_retries(shared: &Shared, delivery: &Delivery) -> Vec<Delive
             Ok(events) => return events,
             Err(not_now) => not_now,
         };
-        let reason = format!("{position} can't be decoded now, and the messages behind it wait: {not_now}");
+        let reason = format!("{position} can't be decoded now, and the messages behind it wait");
+        let reason = IssueText::from(reason).then_detail(format_args!(": {not_now}"));
         if issue.replace(shared.budget.hold(BlockCause::IdLookup).with_reason(reason)).is_none() {
             log_repeated!(warn, shared.flow.client.repeats, not_now; %position, %not_now, "the message can't be decoded now, and waits");
         }

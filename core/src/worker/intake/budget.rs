@@ -8,7 +8,7 @@ use std::time::Duration;
 use slab::Slab;
 use tokio::sync::Notify;
 
-use crate::health::IssueKind;
+use crate::health::{IssueKind, IssueText};
 use crate::message::delivery::{Delivery, Position};
 use crate::worker::quota::Amount;
 use crate::worker::{HealthCell, Limits};
@@ -104,7 +104,7 @@ pub(in crate::worker) struct Hold(Arc<Budget>, BlockCause);
 
 impl Hold {
     /// Reports the health issue of this hold's cause, with `reason` as its text.
-    pub(in crate::worker) fn with_reason(self, reason: String) -> Self {
+    pub(in crate::worker) fn with_reason(self, reason: impl Into<IssueText>) -> Self {
         match self.1.issue_kind() {
             Some(kind) if self.1.fails_readiness() => self.0.health.issue(kind).fail_readiness(reason),
             Some(kind) if self.1 == BlockCause::Handover => self.0.health.issue(kind).degrade(reason),

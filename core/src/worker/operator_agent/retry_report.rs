@@ -9,7 +9,7 @@ use super::OperatorAgent;
 use super::stored_gauges::StoredGauges;
 use super::unattended::{SubscriptionWatch, UnattendedQueues};
 use crate::flow::outcome::retries::placeholder;
-use crate::health::IssueKind;
+use crate::health::{IssueKind, IssueText};
 use crate::operator::queues::holders::{HOLDER_ADVICE, HolderLog};
 use crate::operator::queues::release::HeldKeySearch;
 use crate::operator::queues::shell_word;
@@ -125,8 +125,8 @@ impl OperatorAgent<'_> {
             || advice.iter().any(Option::is_some);
         let reason = is_issue.then(|| {
             let start = format!("messages wait in the store: {counts}; `einmal queue retries` lists them");
-            let parts = [Some(start), common_error(retries)].into_iter().chain(advice);
-            parts.flatten().collect::<Vec<_>>().join("; ")
+            let start = IssueText::from(start).then_detail(common_error(retries).unwrap_or_default());
+            advice.into_iter().flatten().fold(start, |reason, advice| reason.then("; ").then(advice))
         });
         self.shared.health.issue(IssueKind::Retrying).set_degraded(reason);
         self.retries.send_replace(is_issue.then(|| counts.clone()));
@@ -155,7 +155,7 @@ fn common_error(Retries { counts, groups, .. }: &Retries) -> Option<String> {
     let is_current = counts.waits_for == Reason::Handler && counts.unsubscribed < counts.total();
     let mut errors = groups.iter().filter_map(|group| group.error.as_deref());
     let error = errors.find(|error| *error != placeholder::MARK).filter(|_| is_current)?;
-    Some(format!("the most common error is: {error}"))
+    Some(format!("; the most common error is: {error}"))
 }
 
 fn empty_key_advice(retries: &Retries) -> Option<String> {

@@ -31,7 +31,7 @@ impl Status {
         report.per_second = finished.saturating_sub(previously_finished) as f64
             / now.saturating_sub(previous_at).max(POLL_INTERVAL).as_secs_f64();
         (report.lag, report.lag_is_shared) = health.lag();
-        let health = health.read();
+        let health = health.read_with_details();
         (report.mode, report.degraded, report.troubles) =
             (flow.mode.get().to_string(), health.is_degraded(), health.reasons);
         (report.paused, report.paused_by_program) = (flow.pause.by_operator(), flow.pause.by_program());

@@ -7,6 +7,7 @@ use crate::flow::disposition::Unsettled;
 use crate::flow::write::background::{self, Finished};
 use crate::flow::write::writer::{WaitLimit, Writer, WriterEntry};
 use crate::flow::{self, Completion, Lease, Order, Write};
+use crate::health::IssueText;
 use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
 use crate::store::queue::QueueChanges;
@@ -129,7 +130,10 @@ impl<'a> Pipeline<'a> {
         };
         let error = self.writer.step(on_decided).await;
         self.blocked_by = error.map(|error| {
-            self.shared.budget.hold(BlockCause::Store).with_reason(format!("the store failed: {error}"))
+            self.shared
+                .budget
+                .hold(BlockCause::Store)
+                .with_reason(IssueText::from("the store failed: ").then(&error))
         });
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::health::IssueKind;
+use crate::health::{IssueKind, IssueText};
 use crate::names;
 use crate::worker::Shared;
 
@@ -10,7 +10,8 @@ use crate::worker::Shared;
 pub(in crate::worker) fn update(shared: &Shared) -> bool {
     let Shared { flow, health, .. } = shared;
     let outage = flow.reports.outage.last_error(flow.clock.monotonic()).map(|error| {
-        format!("a dependency is unavailable, and messages wait for it without using up attempts: {error}")
+        IssueText::from("a dependency is unavailable, and messages wait for it without using up attempts")
+            .then_detail(format_args!(": {error}"))
     });
     let has_outage = outage.is_some();
     health.issue(IssueKind::Dependency).set_degraded(outage);
@@ -46,12 +47,12 @@ pub(in crate::worker) fn update(shared: &Shared) -> bool {
                  order is strict"
             }
         };
-        format!(
+        let reason = format!(
             "the circuit breaker has been open for {} s, because different messages failed in a row; {attempts}; \
-             {advice}; the last error was: {}",
-            open.open_for.as_secs(),
-            open.last_error
-        )
+             {advice}",
+            open.open_for.as_secs()
+        );
+        IssueText::from(reason).then_detail(format_args!("; the last error was: {}", open.last_error))
     });
     health.issue(IssueKind::CircuitBreaker).set_degraded(reason);
     has_outage || is_paused || open_since.is_some()

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::flow::Flow;
-use crate::health::IssueKind;
+use crate::health::{IssueKind, IssueText};
 use crate::worker::Shared;
 
 /// A transaction is slow once it has been seen for this long.
@@ -52,21 +52,23 @@ impl FullPool {
         issue.set_degraded(self.reason(&shared.flow, now));
     }
 
-    fn reason(&self, flow: &Flow, now: Duration) -> Option<String> {
+    fn reason(&self, flow: &Flow, now: Duration) -> Option<IssueText> {
         if self.silent_at.is_some() {
-            return Some(format!(
-                "other connections have gone silent since the running handlers began their transactions{}: restart \
-                 the process to retry them sooner",
-                oldest_run(flow, now).unwrap_or_default()
-            ));
+            return Some(
+                IssueText::from(
+                    "other connections have gone silent since the running handlers began their transactions",
+                )
+                .then(oldest_run(flow, now).unwrap_or_default())
+                .then(": restart the process to retry them sooner"),
+            );
         }
         let Incident { held, connections, .. } =
             self.incident.as_ref().filter(|incident| incident.checks >= REPORT_AFTER_CHECKS)?;
-        Some(format!(
+        let reason = format!(
             "messages wait for the connection pool, because handlers hold {held} of its {connections} connections, \
-             which is all that they may use{}",
-            slow_handler(flow, now)
-        ))
+             which is all that they may use"
+        );
+        Some(IssueText::from(reason).then(slow_handler(flow, now)))
     }
 
     fn sample(&mut self, flow: &Flow, now: Duration) {
@@ -95,11 +97,11 @@ impl FullPool {
     }
 }
 
-fn oldest_run(flow: &Flow, now: Duration) -> Option<String> {
+fn oldest_run(flow: &Flow, now: Duration) -> Option<IssueText> {
     flow.tx.capacity.get()?.describe_oldest_run(now)
 }
 
 /// Returns the end of a reason about a full pool. A larger pool is no remedy, because handlers that hang fill any pool.
-pub(super) fn slow_handler(flow: &Flow, now: Duration) -> String {
-    oldest_run(flow, now).map(|run| run + ": find the call that it waits for").unwrap_or_default()
+pub(super) fn slow_handler(flow: &Flow, now: Duration) -> IssueText {
+    oldest_run(flow, now).map(|run| run.then(": find the call that it waits for")).unwrap_or_default()
 }

@@ -7,7 +7,7 @@ use super::control_report;
 use super::full_pool::{self, FullPool};
 use crate::activity::{STALL_AFTER, Wait};
 use crate::flow::IsolationPermit;
-use crate::health::IssueKind;
+use crate::health::{IssueKind, IssueText};
 use crate::worker::Shared;
 
 /// Runs the checks. Dropping it clears the health issues that it has reported.
@@ -89,20 +89,21 @@ impl<'a> Watchdog<'a> {
     }
 
     /// Describes the oldest blocked operation if it has stalled. It is reported even if other messages make progress.
-    fn long_wait_reason(&self, now: Duration) -> Option<String> {
+    fn long_wait_reason(&self, now: Duration) -> Option<IssueText> {
         let (since, wait) = self.shared.flow.client.activity.oldest_wait()?;
         let waited = now.saturating_sub(since);
         (waited >= STALL_AFTER).then(|| {
-            let reason = format!("no progress for {} s: {}", waited.as_secs(), wait.describe());
+            let reason =
+                IssueText::from(format!("no progress for {} s: {}", waited.as_secs(), wait.describe()));
             if wait == Wait::Connection {
-                reason + &full_pool::slow_handler(&self.shared.flow, now)
+                reason.then(full_pool::slow_handler(&self.shared.flow, now))
             } else {
                 reason
             }
         })
     }
 
-    fn no_progress_reason(&mut self, now: Duration) -> Option<String> {
+    fn no_progress_reason(&mut self, now: Duration) -> Option<IssueText> {
         let Shared { flow, counters, budget, health, .. } = self.shared;
         let summary = counters.summary(Default::default());
         let finished = summary.received - summary.in_flight - summary.unsettled;
@@ -119,17 +120,18 @@ impl<'a> Watchdog<'a> {
             return None;
         }
         let setback = flow.client.activity.setback_since(now.saturating_sub(STALL_AFTER));
-        let cause = match (IsolationPermit::try_shared(), &setback) {
+        let cause = match (IsolationPermit::try_shared(), setback) {
             (None, _) => {
-                "a message that was interrupted twice is running, or waiting to run, in isolation in this process"
+                "a message that was interrupted twice is running, or waiting to run, in isolation in this process".into()
             }
             (_, Some(setback)) => setback,
-            _ => "the cause is unknown; check whether code in this process blocks the runtime's threads",
+            _ => "the cause is unknown; check whether code in this process blocks the runtime's threads".into(),
         };
         let (_, position) = budget.oldest()?;
         let seconds = idle.as_secs();
         let count = summary.in_flight;
-        Some(format!("no progress for {seconds} s with {count} in flight, starting at {position}: {cause}"))
+        let reason = format!("no progress for {seconds} s with {count} in flight, starting at {position}: ");
+        Some(IssueText::from(reason).then(cause))
     }
 
     /// Returns whether deliveries are waiting for background outcomes while the store is unavailable. Such
@@ -143,17 +145,17 @@ impl<'a> Watchdog<'a> {
             && budget.usage().0 > 0
     }
 
-    fn failing_writes_reason(&self) -> Option<String> {
+    fn failing_writes_reason(&self) -> Option<IssueText> {
         let Shared { flow, health, .. } = self.shared;
         let error = flow.client.store.writes().error()?;
         match flow.client.store.writes().backlog_len() {
             // An issue that fails readiness already names the cause.
             0 if health.readiness_issues().iter().any(|name| name != IssueKind::StoreWrites.name()) => None,
-            0 => Some(format!("a write to the store fails and is being retried: {error}")),
-            outcomes => Some(format!(
+            0 => Some(IssueText::from("a write to the store fails and is being retried: ").then(&error)),
+            outcomes => Some(IssueText::from(format!(
                 "the outcomes of finished handlers are not stored yet ({outcomes}), and those handlers run again if this \
-                 process stops: {error}"
-            )),
+                 process stops: "
+            )).then(&error)),
         }
     }
 }

@@ -39,6 +39,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::disposition::{Disposition, Later, Unsettled};
 use crate::flow::outcome::retries::resolve::Storing;
 use crate::flow::{Flow, Order};
+use crate::health::IssueText;
 use crate::message::delivery::Delivery;
 use crate::queue_format::{StoredDeadLetter, key_order};
 use crate::store::queue::{
@@ -330,13 +331,17 @@ impl InFlight {
             }
             Obstacle::Store(error) => (
                 due_in.min(RETRY_AFTER),
-                Some(format!("{position} can't move into the store, and waits in place: {error}")),
+                Some(
+                    IssueText::from(format!("{position} can't move into the store, and waits in place: "))
+                        .then(&error),
+                ),
             ),
-            Obstacle::Full(reason) => (due_in.min(RETRY_AFTER_FULL), Some(reason)),
+            Obstacle::Full(reason) => (due_in.min(RETRY_AFTER_FULL), Some(reason.into())),
             Obstacle::Unstorable(cause) => {
                 let waited = self.shared.flow.clock.monotonic().saturating_sub(self.received_at);
-                let reason =
-                    || format!("{position} waits in place, with the messages behind it, because {cause}");
+                let reason = || {
+                    format!("{position} waits in place, with the messages behind it, because {cause}").into()
+                };
                 (due_in, (waited.saturating_add(due_in) >= REPORT_AFTER).then(reason))
             }
         };

@@ -128,7 +128,7 @@ impl InFlight {
             let position = self.message.delivery.position();
             flow.client
                 .activity
-                .record_setback(format!("{position} waits to be fetched again from its broker"));
+                .record_setback(format!("{position} waits to be fetched again from its broker").into());
         }
         self.try_load()
     }

@@ -38,7 +38,7 @@ async fn submit(jobs: &Jobs, body: String) -> (StatusCode, &'static str) {
     match jobs.enqueue(Job::new(payment.id, body)).await {
         Ok(Enqueued::New) => (StatusCode::ACCEPTED, "queued\n"),
         Ok(Enqueued::Known(_)) => (StatusCode::ACCEPTED, "duplicate\n"),
-        Ok(Enqueued::Conflict) => (StatusCode::CONFLICT, "conflict\n"),
+        Err(JobError::Conflict(_)) => (StatusCode::CONFLICT, "conflict\n"),
         Err(JobError::Id(_) | JobError::Invalid(_)) => (StatusCode::BAD_REQUEST, "invalid payment\n"),
         _ => (StatusCode::SERVICE_UNAVAILABLE, "not queued\n"),
     }

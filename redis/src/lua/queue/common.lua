@@ -57,9 +57,22 @@ local function put_row(queue, number, row)
   call('HSET', queue .. 'rows', number, pack(ROW, row.id, row.order, row.at, row.len, row.has_note, row.body) .. row.history)
 end
 
+local function is_indexed(row)
+  return row.has_note == 0 and string.sub(row.id, 14) == 'job'
+end
+
+local function index(queue, number, row)
+  if is_indexed(row) then call('ZADD', queue .. 'ids', 0, row.id .. number) end
+end
+
+local function unindex(queue, number, row)
+  if is_indexed(row) then call('ZREM', queue .. 'ids', row.id .. number) end
+end
+
 -- Stores an entry's row, and adds the entry to the ready or delayed list. Returns its member of `ages`.
 local function enlist(queue, number, row)
   put_row(queue, number, row)
+  index(queue, number, row)
   local due = bytes_of(row.at) .. number
   call('ZADD', queue .. 'ages', 0, due)
   if row.at > now then
@@ -124,6 +137,7 @@ end
 -- Stops counting an unlisted entry as waiting, and removes its note.
 local function leave(queue, number, row)
   call('ZREM', queue .. 'ages', bytes_of(row.at) .. number)
+  unindex(queue, number, row)
   if row.has_note == 1 then call('HDEL', NOTES, row.id) end
   count_in(queue, row, -1)
 end

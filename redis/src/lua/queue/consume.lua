@@ -15,6 +15,7 @@ local function make_ready(queue, due)
   call('ZREM', queue .. 'delayed:' .. shard_of(row.order), due)
   call('ZREM', queue .. 'ages', due)
   call('HDEL', queue .. 'rows', number)
+  unindex(queue, number, row)
   enlist(queue, next_number(queue), row)
 end
 

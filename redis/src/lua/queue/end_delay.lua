@@ -12,6 +12,7 @@ row.at = math.min(row.at, now)
 if action == 'due' then
   -- It stays in the delayed list, so that it can't overtake entries that were due earlier.
   put_row(queue, number, row)
+  index(queue, number, row)
   count_in(queue, row, 1)
   call('ZADD', queue .. 'ages', 0, bytes_of(row.at) .. number)
   call('ZADD', delayed, 0, bytes_of(row.at) .. number)

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use einmal::claim::{Phase, SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, BlockedKeysPage, Counts, Entry, EntryId, EntryLocation, FirstEntry,
-    Handover, HandoverKind, HandoverResponse, History, InOrderQueue, ListKind, NoteRequest, Page, Progress,
-    QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict, Wake,
+    Handover, HandoverKind, HandoverResponse, History, InOrderQueue, ListKind, Listed, NoteRequest, Page,
+    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict, Wake,
 };
 use einmal::{DedupStore, StoreError};
 
@@ -136,6 +136,15 @@ impl InOrderQueue for Connection {
 
     async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
         self.call(self.world.in_order().__private_next_due(queues)).await
+    }
+
+    async fn __private_next_with_id(
+        &self,
+        queue: &QueueName,
+        id: EntryId,
+        after: u64,
+    ) -> Result<Option<(Listed, Duration)>> {
+        self.call(self.world.in_order().__private_next_with_id(queue, id, after)).await
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use crate::health::IssueText;
 use crate::message::id::{DedupKey, Scope};
 
 const MAX_FAILURES: usize = 128;
@@ -95,7 +96,7 @@ impl Failures {
         });
     }
 
-    pub(super) fn reason(&self, scope: &Scope) -> Option<String> {
+    pub(super) fn reason(&self, scope: &Scope) -> Option<IssueText> {
         let Incident { since, count, .. } = self.incident.as_ref()?;
         // The size of each group, and the index and the error of its latest failure.
         let mut groups = BTreeMap::<&str, (usize, usize, &str)>::new();
@@ -104,8 +105,7 @@ impl Failures {
             *group = (group.0 + 1, index, &failure.error);
         }
         let (.., error) = groups.into_values().max()?;
-        Some(format!(
-            "handlers of the scope \"{scope}\" have failed {count} times. The most common error is: {error}"
-        ))
+        let reason = IssueText::from(format!("handlers of the scope \"{scope}\" have failed {count} times"));
+        Some(reason.then_detail(format_args!(". The most common error is: {error}")))
     }
 }

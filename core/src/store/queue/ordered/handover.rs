@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::{QueueAccess, Result, note};
 use crate::claim::Phase;
 use crate::store::queue::{
-    AcceptAnswer, BlockedKeysPage, FirstEntry, Handover, HandoverKind, HandoverResponse, QueueName, Wake,
+    AcceptAnswer, BlockedKeysPage, EntryId, FirstEntry, Handover, HandoverKind, HandoverResponse, Listed,
+    QueueName, Wake,
 };
 
 impl Handover {
@@ -100,6 +101,18 @@ impl QueueAccess<'_> {
     ) -> Result<Vec<Option<FirstEntry>>> {
         let Some(lists) = self.queues.lists.get(queue) else { return Ok(vec![None; orders.len()]) };
         lists.first_entries(self.rows, orders, self.now)
+    }
+
+    pub(crate) fn next_with_id(
+        &self,
+        queue: &QueueName,
+        id: EntryId,
+        after: u64,
+    ) -> Result<Option<(Listed, Duration)>> {
+        self.queues
+            .lists
+            .get(queue)
+            .map_or(Ok(None), |lists| lists.next_with_id(self.rows, id, after, self.now))
     }
 
     pub(crate) fn wake(&mut self, queue: &QueueName, keys: &Wake) -> Result<u64> {

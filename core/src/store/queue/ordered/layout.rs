@@ -8,6 +8,7 @@
 //! | `qe` name length, name, followed by: | |
 //! | `a` order, number | a blocked entry |
 //! | `d` due time, number | a delayed entry |
+//! | `j` ID, number | the due time and order of a waiting entry whose ID is indexed |
 //! | `r` number | a ready entry |
 //! | `x` number | a dead letter |
 //! | `m` number / 512 | a raw block of the bitmap of dead letters |
@@ -31,6 +32,7 @@ pub(crate) const PREFIX: u8 = b'q';
 pub(super) const COUNTERS_PREFIX: [u8; 2] = [PREFIX, b's'];
 pub(super) const BLOCKED: u8 = b'a';
 pub(super) const DELAYED: u8 = b'd';
+pub(super) const BY_ID: u8 = b'j';
 pub(super) const READY: u8 = b'r';
 pub(super) const DEAD: u8 = b'x';
 pub(super) const DEAD_BITMAP: u8 = b'm';
@@ -214,6 +216,10 @@ impl KeyBuilder {
 }
 
 impl<B: AsRef<[u8]>> Row<B> {
+    pub(super) fn is_indexed(&self) -> bool {
+        self.id.is_indexed() && !self.has_note
+    }
+
     pub(super) fn put(&self, rows: &mut dyn Rows, key: Vec<u8>) -> Result<()> {
         rows.set(key, Some(encode(self, self.inline_body.as_ref())?));
         Ok(())
@@ -222,8 +228,7 @@ impl<B: AsRef<[u8]>> Row<B> {
 
 impl Row {
     pub(super) fn as_inline(&self) -> Option<InlineEntry> {
-        self.chunked_under
-            .is_none()
+        (self.chunked_under.is_none() && !self.is_indexed())
             .then(|| InlineEntry { len: self.len, note: self.has_note.then_some(self.id) })
     }
 

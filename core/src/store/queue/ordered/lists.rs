@@ -2,6 +2,7 @@
 //! entries between the lists, and reports on their contents.
 
 mod amend;
+mod by_id;
 mod delay;
 mod first_entries;
 mod numbers;
@@ -183,11 +184,13 @@ impl QueueLists {
     fn put_delayed(&mut self, rows: &mut dyn Rows, number: u64, row: &Row<impl AsRef<[u8]>>) -> Result<()> {
         let at = [row.at.as_micros(), number];
         self.next_due = Some(self.next_due.map_or(at, |next| next.min(at)));
+        self.index(rows, number, row)?;
         row.put(rows, self.keys.key(DELAYED, &at))
     }
 
     fn put_ready(&mut self, rows: &mut dyn Rows, number: u64, row: &Row<impl AsRef<[u8]>>) -> Result<()> {
         self.counters_mut().ready += 1;
+        self.index(rows, number, row)?;
         row.put(rows, self.keys.key(READY, &[number]))
     }
 
@@ -299,6 +302,7 @@ impl QueueLists {
             return self.put_blocked(rows, number, &row, now.after(delay));
         }
         self.subtract_waiting(row.len);
+        self.unindex(rows, number, &row);
         if std::mem::take(&mut row.has_note) {
             rows.set(layout::note_key(row.id), None);
         }

@@ -45,6 +45,7 @@ impl QueueLists {
         let found = self.find_delayed(rows, &request, now)?.filter(|(_, row)| !row.has_note);
         let Some((key, mut row)) = found else { return Ok(false) };
         self.remove_delayed(rows, key.to_vec())?;
+        self.unindex(rows, request.number, &row);
         row.at = row.at.min(now);
         match request.end {
             DelayEnd::Due => self.put_delayed(rows, request.number, &row)?,

@@ -83,6 +83,7 @@ impl QueueLists {
             let number = self.next_number();
             let row = Row::get(rows, &key)?.ok_or_else(layout::undecodable_error)?;
             self.next_due = self.delayed_after(rows, &key)?;
+            self.unindex(rows, layout::number(&key), &row);
             rows.set(key, None);
             if row.has_note {
                 note::set_hint(rows, row.id, [0, number, row.order])?;

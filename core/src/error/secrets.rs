@@ -1,0 +1,110 @@
+//! Masks the credentials and query values of the URLs in an error. HTTP clients quote their URLs in their errors.
+//!
+//! The mask is a word, and a query ends where `operator/grouping` ends it, so that a masked error keeps its group.
+
+const MASK: &str = "REDACTED";
+const MAX_USER_NAME: usize = 20;
+
+pub(crate) fn without_secrets(text: String) -> String {
+    if !text.contains(['?', '@']) {
+        return text;
+    }
+    text.split_inclusive(char::is_whitespace)
+        .map(|word| without_queries(&without_credentials(word)))
+        .collect()
+}
+
+fn without_credentials(word: &str) -> String {
+    let mut parts = word.split_inclusive("://");
+    let mut masked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let authority = part.split(['/', '?', '"']).next().unwrap_or_default();
+        let Some((credentials, _)) = authority.rsplit_once('@') else {
+            masked.push_str(part);
+            continue;
+        };
+        masked.push_str(&mask_credentials(credentials));
+        masked.push_str(part.get(credentials.len()..).unwrap_or_default());
+    }
+    masked
+}
+
+/// Some APIs take their key as the user name, so only a name that is a short word remains.
+fn mask_credentials(credentials: &str) -> String {
+    let is_name = |user: &str| {
+        user.len() <= MAX_USER_NAME && user.chars().all(|c| c.is_alphabetic() || matches!(c, '_' | '-'))
+    };
+    match credentials.split_once(':') {
+        // Errors show this as the format of an address.
+        Some(("user", "password")) => credentials.to_owned(),
+        Some((user, password)) if is_name(user) && !password.is_empty() => format!("{user}:{MASK}"),
+        _ => MASK.to_owned(),
+    }
+}
+
+fn without_queries(word: &str) -> String {
+    let mut masked = String::new();
+    let mut rest = word;
+    while let Some((before, after)) = rest.split_once('?') {
+        masked.push_str(before);
+        masked.push('?');
+        rest = after;
+        // Without a path or a scheme, this is a question, or advice such as "add `?sslmode=require`".
+        if masked.contains('/') {
+            let query =
+                after.split(|c: char| c.is_whitespace() || ")\"'".contains(c)).next().unwrap_or_default();
+            let query = query.trim_end_matches([':', ',', '`', '\\', '>']);
+            masked.push_str(&query.split('&').map(mask_parameter).collect::<Vec<_>>().join("&"));
+            rest = after.get(query.len()..).unwrap_or_default();
+        }
+    }
+    masked + rest
+}
+
+fn mask_parameter(parameter: &str) -> String {
+    match parameter.split_once('=') {
+        Some((name, _)) => format!("{name}={MASK}"),
+        None if parameter.is_empty() => String::new(),
+        None => MASK.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_and_query_values_are_masked() {
+        for (text, expected) in [
+            ("url (https://a.test/v1?key=hush&to=ada): 500", "url (https://a.test/v1?key=*&to=*): 500"),
+            ("GET /v1/mail?key=hu=sh, twice", "GET /v1/mail?key=*, twice"),
+            (
+                r#"{"url":"https://a.test?hush","next":"/b?c=hush"}"#,
+                r#"{"url":"https://a.test?*","next":"/b?c=*"}"#,
+            ),
+            ("https://a.test/?next=https://ada:hush@b.test/?c=hush", "https://a.test/?next=*"),
+            ("postgres://ada:hu@sh@db/shop\nfailed", "postgres://ada:*@db/shop\nfailed"),
+            ("redis://:hush@a,redis://:hush@b", "redis://:*@a,redis://:*@b"),
+            (
+                "https://hush@a.test https://sk_live:@a.test https://k3y:X@a",
+                "https://*@a.test https://*@a.test https://*@a",
+            ),
+        ] {
+            let masked = without_secrets(text.to_owned());
+            assert_eq!(masked, expected.replace('*', MASK));
+            assert_eq!(without_secrets(masked.clone()), masked);
+        }
+    }
+
+    #[test]
+    fn other_text_is_unchanged() {
+        for text in [
+            "is ada@example.com known? Add `?sslmode=require`",
+            "https://a.test/users/ada@example.com and/or? ä?ö",
+            "SELECT * FROM t WHERE a=? AND b=?",
+            "must be like amqp://user:password@host/vhost",
+        ] {
+            assert_eq!(without_secrets(text.to_owned()), text);
+        }
+    }
+}
