@@ -74,8 +74,8 @@ impl Api {
     /// Makes the routes of `router` idempotent. You must also call [`scope`](Self::scope) or
     /// [`unscoped`](Self::unscoped).
     ///
-    /// A replay skips the layers of `router`, so add authentication with [`layer`](Self::layer). Its fallback is
-    /// not served: unknown paths go to the router that the service serves.
+    /// A replay skips the layers of `router`, so authenticate in `scope` or with [`layer`](Self::layer). Its
+    /// fallback is not served: unknown paths go to the router that the service serves.
     pub fn new(router: Router) -> Self {
         Self {
             router,
@@ -87,7 +87,8 @@ impl Api {
     }
 
     /// Sets the function that names the authenticated caller, such as a tenant. A caller never gets another's
-    /// response. If the function returns `None`, a request that needs a key gets 401.
+    /// response. The function is called once for every request except OPTIONS, in every mode, and the request gets
+    /// 401 if it returns `None`. Put public routes into the router that the service serves.
     ///
     /// The name appears in logs, so it must not be a secret. [`IdempotencyLayerBuilder::scope`] is the async form.
     /// All APIs of a store share these names, unless each has a [`key_prefix`](IdempotencyLayerBuilder::key_prefix).

@@ -411,7 +411,7 @@ mod tests {
             std::future::ready(Ok::<_, Infallible>(Response::new(Full::new(Bytes::new()))))
         });
         let request = || Request::new(Full::new(Bytes::new()));
-        let whole_request = crate::request::handle(Arc::clone(&route), handler, request());
+        let whole_request = crate::request::handle(Arc::clone(&route), handler, request(), None);
         let key = DedupKey::new(Scope::new("s").unwrap(), MessageId::new("k").unwrap());
         let (parts, _) = request().into_parts();
         let call = Box::new(Call { inner: handler, parts, body: Body::<Full<Bytes>>::whole(Bytes::new()) });

@@ -51,6 +51,8 @@ pub(crate) struct Config {
     pub(crate) scope: ScopeRule,
     /// The calls on this builder that chose the scope, from the first call of `scope` on. Only the last has an effect.
     pub(crate) scope_calls: usize,
+    /// Whether the scope function also guards the requests that are not deduplicated.
+    pub(crate) authenticates: bool,
     pub(crate) methods: Vec<Method>,
     pub(crate) fingerprint: Fingerprints,
     pub(crate) in_flight: InFlight,
@@ -107,6 +109,7 @@ impl IdempotencyLayerBuilder {
             mode: ModeSwitch::default(),
             scope: ScopeRule::Unset,
             scope_calls: 0,
+            authenticates: false,
             methods: vec![Method::POST, Method::PATCH],
             fingerprint: Fingerprints::default(),
             in_flight: InFlight::default(),
@@ -132,6 +135,9 @@ impl IdempotencyLayerBuilder {
     /// The function gets the request without its body. It copies what it needs and returns a future, which may call
     /// other services. The scope appears in logs and must be the same on every attempt, so do not use a secret or a
     /// rotating token. It must be 1 to 255 bytes of UTF-8 without control characters; otherwise the request gets 400.
+    ///
+    /// In an `Api` of `einmal-app`, the function guards every request except OPTIONS. A layer that you apply yourself
+    /// may cover public routes, so it calls the function only for the requests that it deduplicates.
     ///
     /// [`build`](Self::build) fails if a later call of `scope` or `unscoped` would discard the function. To give other
     /// routes another scope, start from [`IdempotencyLayer::to_builder`].
@@ -336,6 +342,13 @@ impl IdempotencyLayerBuilder {
     #[doc(hidden)]
     pub fn add_outbox(mut self, outbox: Option<&Outbox>) -> Self {
         self.0.outbox = Outbox::merged(self.0.outbox.take(), outbox);
+        self
+    }
+
+    /// For `einmal-app`: lets the scope function guard every request except OPTIONS.
+    #[doc(hidden)]
+    pub const fn authenticating(mut self) -> Self {
+        self.0.authenticates = true;
         self
     }
 

@@ -148,7 +148,7 @@ pub(crate) fn scope_missing() -> Problem {
 }
 
 pub(crate) fn unauthorized() -> Problem {
-    let detail = "idempotency keys require an authenticated caller";
+    let detail = "this request requires an authenticated caller";
     Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", "The caller is not authenticated", detail)
 }
 

@@ -21,7 +21,7 @@ use crate::accept::accept;
 use crate::attempt::{AttemptResult, Call, run_attempt};
 use crate::body::{self, Body, ReadResult, Timeout};
 use crate::fingerprint;
-use crate::identify::identify;
+use crate::identify::{Caller, identify};
 use crate::names;
 use crate::operation::Operation;
 use crate::options::{InFlight, MissingKey};
@@ -34,6 +34,7 @@ pub(crate) async fn handle<S, B, R>(
     route: Arc<Route>,
     inner: S,
     request: Request<B>,
+    caller: Option<Caller>,
 ) -> Result<Response<Body<R>>, S::Error>
 where
     S: Service<Request<Body<B>>, Response = Response<R>> + Send + 'static,
@@ -54,7 +55,7 @@ where
         }
     };
     // 1. Identify the operation.
-    let key = match identify(&route, &parts).await {
+    let key = match identify(&route, &parts, caller).await {
         Ok(key) => key,
         Err(no_key) => {
             route.idempotent.saw_no_key();

@@ -6,12 +6,14 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use einmal::Mode;
-use http::{Request, Response};
+use http::{Method, Request, Response};
 use tower_service::Service;
 
 use crate::accept::StoredRequestMarker;
 use crate::body::Body;
+use crate::config::ScopeRule;
 use crate::future::ResponseFuture;
+use crate::identify::{Caller, authenticate};
 use crate::request::handle;
 use crate::route::Route;
 
@@ -26,6 +28,43 @@ pub struct IdempotencyService<S> {
 impl<S> IdempotencyService<S> {
     pub(crate) const fn new(inner: S, route: Arc<Route>) -> Self {
         Self { inner, route }
+    }
+}
+
+impl<S: Clone> IdempotencyService<S> {
+    /// Returns the instance that `poll_ready` was called on, and leaves a clone in its place.
+    fn take_ready(&mut self) -> S {
+        let next = self.inner.clone();
+        std::mem::replace(&mut self.inner, next)
+    }
+
+    /// Deduplicates the request, or passes it through. `caller` is set if the request is already authenticated.
+    fn dispatch<B, R>(
+        &mut self,
+        mut request: Request<B>,
+        caller: Option<Caller>,
+    ) -> ResponseFuture<S::Future, R, S::Error>
+    where
+        S: Service<Request<Body<B>>, Response = Response<R>> + Send + 'static,
+        S::Future: Send + 'static,
+        S::Error: Send + 'static,
+        B: http_body::Body<Data = Bytes> + Send + 'static,
+        R: http_body::Body<Data = Bytes> + Send + 'static,
+    {
+        let config = &self.route.config;
+        // A handler that uses an inbox, an outbox or progress reports needs those extensions in every mode.
+        let needs_no_extensions =
+            config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
+        let is_off = config.mode.get() == Mode::Off && needs_no_extensions;
+        let needs_key = config.methods.contains(request.method());
+        if is_off && needs_key {
+            self.route.attach_unclaimed_steps(None, request.extensions_mut());
+        }
+        if is_off || !needs_key {
+            return ResponseFuture::pass_through(self.inner.call(request.map(Body::unread)));
+        }
+        let inner = self.take_ready();
+        ResponseFuture::handled(Box::pin(handle(Arc::clone(&self.route), inner, request, caller)))
     }
 }
 
@@ -51,22 +90,26 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, mut request: Request<B>) -> Self::Future {
-        let config = &self.route.config;
-        // A handler that uses an inbox, an outbox or progress reports needs those extensions in every mode.
-        let needs_no_extensions =
-            config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
-        let is_off = config.mode.get() == Mode::Off && needs_no_extensions;
-        let needs_key = config.methods.contains(request.method());
-        if is_off && needs_key {
-            self.route.attach_unclaimed_steps(None, request.extensions_mut());
-        }
-        if StoredRequestMarker::mark(&request) || is_off || !needs_key {
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        // A stored request has no credentials. It was authenticated when it was accepted.
+        if StoredRequestMarker::mark(&request) {
             return ResponseFuture::pass_through(self.inner.call(request.map(Body::unread)));
         }
-        // Call the instance that `poll_ready` was called on, and leave a clone in its place.
-        let next = self.inner.clone();
-        let inner = std::mem::replace(&mut self.inner, next);
-        ResponseFuture::handled(Box::pin(handle(Arc::clone(&self.route), inner, request)))
+        let config = &self.route.config;
+        let is_guarded = config.authenticates && matches!(config.scope, ScopeRule::Resolver(_));
+        // A browser sends its CORS preflight without credentials.
+        if !is_guarded || request.method() == Method::OPTIONS {
+            return self.dispatch::<B, R>(request, None);
+        }
+        let route = Arc::clone(&self.route);
+        let mut ready = Self::new(self.take_ready(), Arc::clone(&route));
+        ResponseFuture::handled(Box::pin(async move {
+            let (parts, body) = request.into_parts();
+            let caller = match authenticate(&route, &parts).await {
+                Ok(caller) => caller,
+                Err(problem) => return Ok(route.refuse(&problem)),
+            };
+            ready.dispatch::<B, R>(Request::from_parts(parts, body), Some(caller)).await
+        }))
     }
 }

@@ -1,6 +1,7 @@
 //! Idempotent routes and long-running operations as parts of a service.
 
 mod caller;
+mod guard;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

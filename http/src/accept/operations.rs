@@ -16,7 +16,7 @@ use super::address::RESULT_SUFFIX;
 use super::admission::queue_problem;
 use super::prefer::Prefer;
 use crate::body::Body;
-use crate::identify::scope;
+use crate::identify::authenticate;
 use crate::problem::Problem;
 use crate::route::Route;
 
@@ -56,10 +56,15 @@ impl Operations {
         let path = request.uri.path().trim_end_matches('/');
         let (path, is_result) = path.strip_suffix(RESULT_SUFFIX).map_or((path, false), |path| (path, true));
         let cancels = request.method == Method::DELETE && !is_result;
-        if !cancels && ![Method::GET, Method::HEAD].contains(&request.method) {
-            return Ok(not_allowed(route, if is_result { "GET, HEAD" } else { "GET, HEAD, DELETE" }));
+        let allowed = if is_result { "GET, HEAD" } else { "GET, HEAD, DELETE" };
+        if request.method == Method::OPTIONS {
+            return Ok(not_allowed(route, allowed));
         }
-        let scope = scope(route, &request).await?;
+        let caller = authenticate(route, &request).await?;
+        if !cancels && ![Method::GET, Method::HEAD].contains(&request.method) {
+            return Ok(not_allowed(route, allowed));
+        }
+        let scope = caller.into_scope(route)?;
         let segment = path.rsplit('/').next().unwrap_or_default();
         let key = acceptor.addresses.decode_key(scope, segment).await?.ok_or_else(not_found)?;
         let jobs = acceptor.jobs.in_scope(key.scope().clone());
