@@ -51,7 +51,8 @@ pub use self::extract::{LazyTx, Out, Tx};
 
 type Change<T> = Box<dyn FnOnce(T) -> T + Send>;
 
-/// Routes whose POST and PATCH requests need an `Idempotency-Key`. See the [module](self) for an example.
+/// Routes whose POST and PATCH requests need an `Idempotency-Key`. PUT and DELETE requests may have one. See the
+/// [module](self) for an example.
 ///
 /// An error response rolls the handler's writes and messages back, and a multipart retry may have a new boundary.
 #[must_use = "routes do nothing until they are passed to `Service::api`"]

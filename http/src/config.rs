@@ -19,6 +19,9 @@ use crate::route::Route;
 use crate::tasks::Tasks;
 use crate::writes::Writes;
 
+/// Clients retry these methods, and a late retry would undo a newer change.
+static OPTIONAL_METHODS: [Method; 2] = [Method::PUT, Method::DELETE];
+
 type ScopeResolver = dyn Fn(&request::Parts) -> BoxFuture<'static, Result<String, NoScope>> + Send + Sync;
 
 /// How the scope of a request is determined.
@@ -54,6 +57,8 @@ pub(crate) struct Config {
     /// Whether the scope function also guards the requests that are not deduplicated.
     pub(crate) authenticates: bool,
     pub(crate) methods: Vec<Method>,
+    /// The methods that need no key, but are deduplicated if they have one.
+    pub(crate) optional_methods: &'static [Method],
     pub(crate) fingerprint: Fingerprints,
     pub(crate) in_flight: InFlight,
     pub(crate) responses: ResponsePolicy,
@@ -111,6 +116,7 @@ impl IdempotencyLayerBuilder {
             scope_calls: 0,
             authenticates: false,
             methods: vec![Method::POST, Method::PATCH],
+            optional_methods: &OPTIONAL_METHODS,
             fingerprint: Fingerprints::default(),
             in_flight: InFlight::default(),
             responses: ResponsePolicy::default(),
@@ -236,10 +242,13 @@ impl IdempotencyLayerBuilder {
         self
     }
 
-    /// Sets the methods that require a key. The default is POST and PATCH; PUT and DELETE can be added. Requests with
-    /// other methods pass through unchanged.
+    /// Sets the methods that require a key. Requests with other methods pass through unchanged.
+    ///
+    /// By default, POST and PATCH require a key. PUT and DELETE are then deduplicated if they have one, unless the
+    /// route is long-running or the body exceeds [`max_request_body`](Self::max_request_body).
     pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.0.methods = methods.into_iter().collect();
+        self.0.optional_methods = &[];
         self
     }
 
@@ -279,7 +288,7 @@ impl IdempotencyLayerBuilder {
     }
 
     /// Sets the maximum size of a request body in bytes, default 1 MiB. A larger request gets 413 before anything
-    /// runs. Each request body is fully buffered in memory.
+    /// runs, if its [method](Self::methods) requires a key. Each request body is fully buffered in memory.
     pub const fn max_request_body(mut self, bytes: usize) -> Self {
         self.0.max_request = bytes;
         self

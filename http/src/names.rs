@@ -1,6 +1,6 @@
 //! The names of this crate's metrics. The metrics of the core crate are in `einmal::names`.
 
-/// Counter: requests whose method requires a key, by label `answer`. Its values are:
+/// Counter: requests that need or use a key, and those that the scope function refuses, by label `answer`. Its values are:
 ///
 /// - `ran`: the handler ran, and its response was stored.
 /// - `not_kept`: the handler ran, and its response was not stored.

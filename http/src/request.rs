@@ -73,10 +73,12 @@ where
     }
     // 2. Buffer the whole body before claiming, so that a truncated upload leaves no record.
     let max = route.config.max_request;
+    // An upload that would run without a key must not be refused for having one.
+    let is_key_optional = route.config.optional_methods.contains(&parts.method);
     let (bytes, trailers) =
         match body::read(body, max, &*route.config.clock, Timeout::for_request(mode)).await {
             ReadResult::Whole { bytes, trailers } => (bytes, trailers),
-            ReadResult::TooLong(body) if is_observing => {
+            ReadResult::TooLong(body) if is_observing || is_key_optional => {
                 return Box::pin(run_without_deduplication(&route, inner, parts, body)).await;
             }
             ReadResult::TooLong(_) => return Ok(route.refuse(&problem::body_too_long(max))),

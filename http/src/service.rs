@@ -56,11 +56,15 @@ impl<S: Clone> IdempotencyService<S> {
         let needs_no_extensions =
             config.inboxes.is_none() && config.outbox.is_none() && self.route.acceptor.is_none();
         let is_off = config.mode.get() == Mode::Off && needs_no_extensions;
-        let needs_key = config.methods.contains(request.method());
-        if is_off && needs_key {
+        // On a long-running route, a key would turn the response of a PUT or DELETE into a 202.
+        let has_optional_key = self.route.acceptor.is_none()
+            && config.optional_methods.contains(request.method())
+            && request.headers().contains_key(&config.header);
+        let is_covered = has_optional_key || config.methods.contains(request.method());
+        if is_off && is_covered {
             self.route.attach_unclaimed_steps(None, request.extensions_mut());
         }
-        if is_off || !needs_key {
+        if is_off || !is_covered {
             return ResponseFuture::pass_through(self.inner.call(request.map(Body::unread)));
         }
         let inner = self.take_ready();

@@ -104,8 +104,8 @@ async fn mounted_routes_run_once_send_through_the_outbox_and_stop_with_the_servi
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_waits_for_mounted_requests_and_refuses_later_ones() {
-    // PUT needs no key, so the idempotency layer passes it through.
-    for (line, disconnects) in [("POST /wait", true), ("POST /api", true), ("PUT /api", false)] {
+    // The idempotency layer passes a GET through.
+    for (line, disconnects) in [("POST /wait", true), ("POST /api", true), ("GET /api", false)] {
         let work = GatedHandler::default();
         let (einmal, running) = gated_service(MemoryStore::default(), &work).start().await.unwrap();
         let request = call(&einmal.routes(), line, "1");
@@ -176,7 +176,7 @@ async fn interrupted_mounted_request_is_logged_even_if_the_clock_of_the_service_
 async fn hanging_mounted_requests_do_not_outlast_the_shutdown_timeout() {
     let work = GatedHandler::default();
     let (einmal, running) = gated_service(MemoryStore::default(), &work).start().await.unwrap();
-    let _requests = ["POST /wait", "POST /api", "PUT /api"].map(|line| call(&einmal.routes(), line, "1"));
+    let _requests = ["POST /wait", "POST /api", "GET /api"].map(|line| call(&einmal.routes(), line, "1"));
     timeout(Duration::from_secs(25), running.run_until(work.wait_started(3))).await.unwrap().unwrap();
 }
 

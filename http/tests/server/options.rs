@@ -3,6 +3,7 @@
 use crate::common::*;
 use axum::Router;
 use axum::routing::any;
+use einmal_http::Accept;
 use einmal_testkit::{ManualClock, Method};
 use http::{HeaderName, StatusCode};
 
@@ -73,6 +74,31 @@ async fn other_methods_and_headers_can_be_added() {
             assert_eq!(reply.header("x-node").is_none(), again && covered, "{method}");
         }
         assert_eq!(store.faults().calls(Method::ClaimMany) > calls, covered, "{method}");
+    }
+}
+
+#[tokio::test]
+async fn put_and_delete_with_a_key_are_deduplicated_where_that_changes_nothing_else() {
+    let clock = ManualClock::new();
+    let builder = || layer(&clock, &store(&clock));
+    let routes = || Router::new().route("/", any(async |body: String| body));
+    let long = builder().build_accepting(Accept::new("q", "/operations"), |layer| routes().layer(layer));
+    for (case, app, is_deduplicated) in [
+        ("default", routes().layer(builder().build().unwrap()), true),
+        ("methods", routes().layer(builder().methods([http::Method::POST]).build().unwrap()), false),
+        ("large", routes().layer(builder().max_request_body(2).build().unwrap()), false),
+        ("long-running", long.unwrap().routes, false),
+    ] {
+        let server = serve(app).await;
+        for method in [http::Method::PUT, http::Method::DELETE] {
+            for is_replayed in [false, is_deduplicated] {
+                let mut request = post("/", method.as_str(), "100");
+                *request.method_mut() = method.clone();
+                let reply = fetch(server, request).await;
+                assert_eq!((reply.status, &reply.body[..]), (StatusCode::OK, &b"100"[..]), "{case} {method}");
+                assert_eq!(reply.is_replayed(), is_replayed, "{case} {method}");
+            }
+        }
     }
 }
 
