@@ -176,6 +176,7 @@ mod options;
 mod outbox;
 mod problem;
 mod recording;
+mod rejection;
 mod replay;
 mod request;
 mod response_policy;

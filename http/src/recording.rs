@@ -8,6 +8,7 @@ use http::{HeaderValue, Response, header, response};
 
 use crate::body::{self, Body, ReadResult, Timeout};
 use crate::problem;
+use crate::rejection::is_rejection;
 use crate::replay;
 use crate::route::Route;
 
@@ -20,8 +21,8 @@ pub(crate) struct RecordedResponse<R, E> {
 }
 
 impl Route {
-    /// Records a response if the response policy selects it. The body is buffered before the client gets any of it,
-    /// so that the response is stored even if the client never reads it.
+    /// Records a response if the response policy selects it, and it is no rejection. The body is buffered before the
+    /// client gets any of it, so that the response is stored even if the client never reads it.
     pub(crate) async fn record_by_policy<R, E>(
         &self,
         parts: response::Parts,
@@ -37,7 +38,11 @@ impl Route {
                 code: None,
             };
         }
-        self.record(parts, body).await
+        let mut recorded = self.record::<R, E>(parts, body).await;
+        if recorded.response.as_ref().is_ok_and(is_rejection) {
+            recorded.record = None;
+        }
+        recorded
     }
 
     /// Records a response regardless of the policy.

@@ -2,6 +2,7 @@
 
 mod caller;
 mod guard;
+mod rejections;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
