@@ -11,8 +11,6 @@ const DAY: Duration = Duration::from_secs(86_400);
 pub const RETRY_DEADLINE: Duration = HOUR.saturating_mul(18);
 /// The maximum age of an outgoing webhook.
 pub const WEBHOOK_MAX_AGE: Duration = DAY.saturating_mul(3);
-/// The retention of the responses of an idempotent HTTP route.
-pub const HTTP_RETENTION: Duration = DAY;
 /// The time limit of a long HTTP operation.
 pub const OPERATION_TIME_LIMIT: Duration = HOUR;
 /// The attempts of a long HTTP operation.

@@ -101,7 +101,7 @@ impl IdempotencyLayerBuilder {
             outbox: None,
             clock: Arc::new(SystemClock),
             tasks: Tasks::default(),
-            retention: einmal::defaults::HTTP_RETENTION,
+            retention: einmal::Policy::default().rules().retention,
             lease: einmal::Policy::default().rules().lease,
             key_lifetime: einmal::Policy::default().key_lifetime(),
             only_process: false,
@@ -166,7 +166,7 @@ impl IdempotencyLayerBuilder {
     }
 
     /// Sets how long a response is replayed to duplicates. After that, a duplicate runs the handler again. At least
-    /// the lease and at most 10 years, default 24 h.
+    /// the lease and at most 10 years, default 8 days.
     ///
     /// The layer purges expired keys itself.
     pub const fn retention(mut self, retention: Duration) -> Self {
@@ -358,6 +358,13 @@ impl IdempotencyLayerBuilder {
     #[doc(hidden)]
     pub const fn authenticating(mut self) -> Self {
         self.0.authenticates = true;
+        self
+    }
+
+    /// For `einmal-app`: raises the retention to `min`.
+    #[doc(hidden)]
+    pub fn min_retention(mut self, min: Duration) -> Self {
+        self.0.retention = self.0.retention.max(min);
         self
     }
 

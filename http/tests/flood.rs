@@ -56,7 +56,7 @@ async fn expired_keys_leave_no_memory_behind() {
             client.await.unwrap();
         }
         assert_eq!(store.stats().await.unwrap().keys, (CLIENTS * KEYS) as u64);
-        clock.advance(Duration::from_secs(24 * 3600 + 1));
+        clock.advance(Duration::from_secs(8 * 24 * 3600 + 1));
         while store.purge_expired(10_000).await.unwrap().more {}
         let left = store.stats().await.unwrap();
         assert_eq!((left.keys, left.claims), (0, Some(0)));

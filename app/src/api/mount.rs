@@ -65,6 +65,7 @@ impl Api {
         let layer = wiring.clock.clone().into_iter().fold(layer, IdempotencyLayerBuilder::clock);
         let layer = changes.into_iter().fold(layer, |layer, change| change(layer));
         let layer = layer.add_outbox(wiring.outbox.as_ref()).authenticating();
+        let layer = layer.min_retention(wiring.variables.min_retention());
         let (routes, layer) = match (accept, operations_path) {
             (Some(accept), path) => add_operations(router, layer, accept, path, wiring)?,
             (None, Some(_)) => return Err(InvalidSetting::new("operations_at", "needs `long_running`")),

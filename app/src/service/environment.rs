@@ -34,7 +34,7 @@ impl Variable {
         match self.value {
             Value::Concurrency(_) | Value::RateLimit(_) => kind != PartKind::WaitingWebhook,
             Value::Retention(_) if kind == PartKind::Operations => false,
-            // A webhook's retention covers its sender's redeliveries, so it must not be shortened by accident.
+            // For a webhook, the variable without a scope is only a minimum.
             Value::Retention(_) => kind == PartKind::Consumer || !self.target.is_empty(),
             Value::JsonLogs(_) => false,
         }
@@ -131,6 +131,20 @@ impl Variables {
         self.errors.extend(too_short);
         self.targets.insert(full);
         overrides
+    }
+
+    /// Returns the value of `EINMAL_RETENTION`, or zero. It is only a minimum for APIs and webhooks, whose retention
+    /// covers the retries of their senders, and must not be shortened by a variable that was meant for consumers.
+    #[cfg(any(feature = "api", feature = "webhook"))]
+    pub(crate) fn min_retention(&mut self) -> Duration {
+        let mut min = Duration::ZERO;
+        for variable in self.valid.iter_mut().filter(|variable| variable.target.is_empty()) {
+            if let Value::Retention(retention) = variable.value {
+                variable.is_used = true;
+                min = retention;
+            }
+        }
+        min
     }
 
     /// Call this after all parts are built.

@@ -7,7 +7,8 @@ use anyhow::Context as _;
 use axum::routing::post_service;
 use einmal::__private::check_webhook;
 use einmal::jobs::JobWorker;
-use einmal::{DedupStore, InvalidSetting, SystemClock};
+use einmal::worker::Overrides;
+use einmal::{DedupStore, InvalidSetting, Policy, SystemClock};
 use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
 
 use super::Service;
@@ -90,8 +91,7 @@ type BuildAccepting = dyn FnOnce(WebhookReceiverBuilder, &Wiring) -> Result<(Web
 
 fn waiting(path: String, receiver: WebhookReceiverBuilder, build: Box<BuildWaiting>) -> BuildPart {
     mount(path, receiver, move |receiver, wiring, path| {
-        let overrides =
-            |scope: &str, lease| wiring.variables.overrides(scope, lease, PartKind::WaitingWebhook);
+        let overrides = |scope: &str, policy| read_overrides(wiring, scope, policy, PartKind::WaitingWebhook);
         let receiver = build(receiver.with_overrides(overrides))?;
         wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
         Ok(receiver)
@@ -106,7 +106,7 @@ fn accepting(
 ) -> BuildPart {
     mount(path, receiver, move |receiver, wiring, path| {
         let overrides =
-            |scope: &str, lease| wiring.variables.overrides(scope, lease, PartKind::AcceptedWebhook);
+            |scope: &str, policy| read_overrides(wiring, scope, policy, PartKind::AcceptedWebhook);
         let receiver = receiver.with_overrides(overrides);
         let (receiver, worker) = build(receiver, wiring)?;
         let health = worker.health().clone();
@@ -117,6 +117,16 @@ fn accepting(
         wiring.add_worker(format!("the worker of the webhook {path}"), health, false, run);
         Ok(receiver)
     })
+}
+
+fn read_overrides(wiring: &mut Wiring, scope: &str, policy: Policy, kind: PartKind) -> Overrides {
+    let rules = policy.rules();
+    let mut overrides = wiring.variables.overrides(scope, rules.lease, kind);
+    let min = wiring.variables.min_retention();
+    if min > rules.retention {
+        overrides.retention.get_or_insert(min);
+    }
+    overrides
 }
 
 fn mount<B>(path: String, mut receiver: WebhookReceiverBuilder, build: B) -> BuildPart

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use einmal::MemoryStore;
+use einmal_app::api::{Accept, Api};
 use einmal_app::{Consumer, Jobs, Policy, RateLimit, Service, axum, handler};
 use serde_json::{Value, json};
 
@@ -35,6 +36,10 @@ async fn start_and_stop(constructor: &str) {
         .consume(jobs("exports").policy(policy), handler(nothing))
         .accept_webhook("/a", receiver("shop"), handler(nothing))
         .webhook("/w", receiver("billing"), handler(nothing));
+    // Only an API with a worker logs its retention.
+    let api = Api::new(axum::Router::new().route("/api", axum::routing::post(nothing))).unscoped();
+    let api = api.long_running(Accept::new("reports", "/operations"));
+    let service = if constructor == "api" { service.api(api) } else { service };
     if constructor == "start" {
         return service.start().await.unwrap().1.run_until(async {}).await.unwrap();
     }
@@ -82,6 +87,21 @@ async fn variables_override_the_code() {
         json!([[3, "600 per 60s", "36h"], [8, "off", "36h"], [8, "600 per 60s", "31d"], [null, null, "40d"]])
     );
     assert!(!log.contains("EINMAL_"), "{log}");
+}
+
+#[test]
+fn retention_without_a_scope_raises_that_of_apis_and_webhooks_and_never_lowers_it() {
+    // Two consumers are followed by the webhooks `shop` and `billing`, and by the API.
+    for (variables, expected) in [
+        ("EINMAL_RETENTION=36h", ["36h", "36h", "31d", "31d", "8d"]),
+        ("EINMAL_RETENTION=20d", ["20d", "20d", "31d", "31d", "20d"]),
+        ("EINMAL_RETENTION=60d", ["60d"; 5]),
+        ("EINMAL_RETENTION=60d EINMAL_RETENTION_SHOP=40d", ["60d", "60d", "40d", "60d", "60d"]),
+    ] {
+        let settings = settings(&log("api", &format!("EINMAL_LOG_FORMAT=json {variables}")));
+        let retentions = settings.as_array().unwrap().iter().map(|part| part[2].as_str().unwrap());
+        assert_eq!(Vec::from_iter(retentions), expected, "{variables}");
+    }
 }
 
 #[test]

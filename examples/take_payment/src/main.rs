@@ -10,7 +10,7 @@
 //! Only the provider's 402 is a decline. Its other refusals can be our fault, such as an outdated parameter. They are
 //! logged, and the client gets a 424 that is not stored, so the same key works after the repair.
 //!
-//! After a 409, a 424, a 5xx or no response, the client must retry with the same `Idempotency-Key`, within the 24 hours
+//! After a 409, a 424, a 5xx or no response, the client must retry with the same `Idempotency-Key`, within the 8 days
 //! for which keys are retained. **A client that gives up can leave a charge without an order.** Reconcile the provider's
 //! charges with `orders.charge_id`, and refund the older ones that have no order.
 //!

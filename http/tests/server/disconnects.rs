@@ -115,7 +115,7 @@ async fn inline_disconnect_releases_the_claim_if_configured() {
 #[tokio::test]
 async fn abandoned_call_gets_500_after_the_lifetime_of_its_key_until_an_operator_completes_it() {
     // The first record outlives the doubt, and the second has expired when the operator acts.
-    for idle in [Duration::ZERO, Duration::from_hours(48)] {
+    for idle in [Duration::ZERO, Duration::from_hours(9 * 24)] {
         let (clock, calls) = (ManualClock::new(), Journal::default());
         let store = store(&clock);
         let inline = layer(&clock, &store).execution(Execution::Inline(OnAbandon::Release));

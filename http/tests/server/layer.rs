@@ -94,7 +94,7 @@ async fn duplicate_after_the_retention_runs_again() {
     let server = serve_payments(layer(&clock, &store(&clock)).build().unwrap(), &work).await;
     work.release(10);
     assert_eq!(&fetch(server, post("/pay", "k1", "100")).await.body[..], b"effect 1");
-    clock.advance(Duration::from_secs(24 * 3600 - 1));
+    clock.advance(Duration::from_secs(8 * 24 * 3600 - 1));
     assert!(fetch(server, post("/pay", "k1", "100")).await.is_replayed());
     clock.advance(Duration::from_secs(2));
     let late = fetch(server, post("/pay", "k1", "100")).await;

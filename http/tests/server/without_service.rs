@@ -46,7 +46,7 @@ async fn receivers_have_the_retention_and_retries_of_a_service_but_their_own_dra
 #[tokio::test]
 async fn long_operations_have_neither_durable_retries_nor_a_breaker() {
     let expected =
-        ["durable_retries=false", "circuit_breaker=false", "retention=1d", "concurrency=64", "drain=20s"];
+        ["durable_retries=false", "circuit_breaker=false", "retention=8d", "concurrency=64", "drain=20s"];
     assert_settings(&expected, || {
         let routes = Router::<()>::new().route("/", on_post(async || ()));
         let layer = IdempotencyLayer::builder(MemoryStore::default()).unscoped();

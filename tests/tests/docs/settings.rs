@@ -67,7 +67,7 @@ async fn defaults_on_the_page_of_questions_match_the_code() {
         vec![time(policy.time_limit()), worker.get("choices").time("drain"), kafka_config().time("drain")],
         vec![time(RETRY_DEADLINE)],
         vec![time(policy.max_age())],
-        vec![time(policy.rules().retention), route_in_service().time("retention")],
+        vec![time(policy.rules().retention)],
         vec![time(policy.key_lifetime())],
         vec![],
         vec![kafka_config().text("auto.offset.reset")],

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal_app::api::{Api, ResponsePolicy};
+use einmal_app::api::Api;
 use einmal_app::{Context, Kafka, Policy, RateLimit};
 
 use crate::{read, root};
@@ -20,7 +20,7 @@ fn lines(kafka: &Kafka, api: Api, context: &Context, launch_micros: u64) -> anyh
     let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?);
     let consumer = consumer.order_by_key();
     let consumer = consumer.rate_limit(RateLimit::per_second(10));
-    let api = api.configure(|layer| layer.retention(Duration::from_hours(30 * 24)).responses(ResponsePolicy::SuccessOnly));
+    let api = api.configure(|layer| layer.retention(Duration::from_hours(30 * 24)));
     let is_old = context.delivery().sent_at().is_some_and(|at| at.as_micros() < launch_micros);
     let [orders, refunds] = [kafka.subscribe("orders", "audit-orders"), kafka.subscribe("refunds", "audit-refunds")];
     drop((consumer, api, is_old, orders, refunds));

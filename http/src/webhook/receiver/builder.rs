@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use einmal::__private::{ErasedIdempotent, build_worker, monitor_webhook};
 use einmal::defaults;
@@ -348,11 +347,11 @@ impl WebhookReceiverBuilder {
         })
     }
 
-    /// For `einmal-app`: applies the overrides for this scope and lease.
+    /// For `einmal-app`: applies the overrides for this scope and policy.
     #[doc(hidden)]
-    pub fn with_overrides(mut self, overrides: impl FnOnce(&str, Duration) -> Overrides) -> Self {
-        let lease = self.policy.rules().lease;
-        self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint), lease);
+    pub fn with_overrides(mut self, overrides: impl FnOnce(&str, Policy) -> Overrides) -> Self {
+        let policy = self.policy_or(Policy::default());
+        self.overrides = overrides(&format!("{}{}", self.prefix(), self.endpoint), policy);
         self.policy = self.overrides.retention.into_iter().fold(self.policy, Policy::with_retention);
         self
     }

@@ -63,7 +63,7 @@ async fn address_cannot_be_derived_from_the_key() {
 }
 
 #[tokio::test]
-async fn addresses_expire_one_day_after_the_operation_ends() {
+async fn addresses_expire_eight_days_after_the_operation_ends() {
     const DAY: Duration = Duration::from_secs(24 * 3600);
     let fixture = Fixture::new();
     let mut server =
@@ -78,7 +78,7 @@ async fn addresses_expire_one_day_after_the_operation_ends() {
     server.final_status(&accepted).await;
     server.stop.cancel();
     worker.await.unwrap();
-    fixture.clock.advance(DAY - SECOND);
+    fixture.clock.advance(8 * DAY - SECOND);
     assert_eq!(server.get(result).await.status, StatusCode::CREATED);
     fixture.clock.advance(SECOND);
     assert_eq!(server.get(result).await.code(), "operation-unknown");
