@@ -13,8 +13,8 @@ pub const RETRY_DEADLINE: Duration = HOUR.saturating_mul(18);
 pub const WEBHOOK_MAX_AGE: Duration = DAY.saturating_mul(3);
 /// The time limit of a long HTTP operation.
 pub const OPERATION_TIME_LIMIT: Duration = HOUR;
-/// The attempts of a long HTTP operation.
-pub const OPERATION_ATTEMPTS: u32 = 1;
+/// The attempts of a long HTTP operation whose handler keeps responding with a server error.
+pub const OPERATION_ATTEMPTS: u32 = 10;
 /// The backoff of the test harness.
 pub const HARNESS_BACKOFF: Backoff =
     Backoff { initial: Duration::from_millis(1), factor: 1.0, max: Duration::from_millis(1) };

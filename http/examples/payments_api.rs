@@ -19,7 +19,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
-use einmal::{Backoff, SledConfig, SledStore, Steps};
+use einmal::{SledConfig, SledStore, Steps};
 use einmal_http::{
     Accept, Accepting, Cancelled, IdempotencyLayer, IdempotencyLayerBuilder, Inbox, NoScope, Progress,
     Respond,
@@ -128,9 +128,7 @@ async fn serve(builder: IdempotencyLayerBuilder, port: u16, paid: u64) -> Result
         })
         .build()?;
     let payouts = Router::new().route("/payouts", post(pay_out));
-    let accept = Accept::new("payouts", format!("http://{address}/operations"))
-        .respond(Respond::AtOnce)
-        .retries(5, Backoff::default());
+    let accept = Accept::new("payouts", format!("http://{address}/operations")).respond(Respond::AtOnce);
     let Accepting { routes, operations, worker, .. } =
         idempotency.to_builder().build_accepting(accept, |layer| payouts.route_layer(layer))?;
     let app = Router::new()

@@ -94,6 +94,12 @@ impl Route {
         replay::write(&parts, &self.replay_headers, body.buffered())
     }
 
+    /// Returns whether the policy selects the 500 that is sent when a handler panics.
+    pub(crate) fn stores_panics(&self) -> bool {
+        let (parts, _) = problem::panicked().response::<()>(self.config.type_base.as_deref()).into_parts();
+        self.config.responses.stores(&parts)
+    }
+
     /// Buffers a response body within the size and time limits. A body that panics counts as broken.
     async fn read<R: http_body::Body<Data = Bytes>>(&self, body: R) -> ReadResult<R> {
         let timeout = Timeout::Total(self.config.response_time);
@@ -105,12 +111,9 @@ impl Route {
     /// 500, so the policy treats both alike.
     pub(crate) fn record_panic<R, E>(&self) -> RecordedResponse<R, E> {
         let problem = problem::panicked();
-        let (parts, body) = problem.response(self.config.type_base.as_deref()).into_parts();
-        let stores = self.config.responses.stores(&parts);
-        let record = stores.then(|| self.panic_record());
         RecordedResponse {
-            response: Ok(Response::from_parts(parts, body)),
-            record,
+            response: Ok(problem.response(self.config.type_base.as_deref())),
+            record: self.stores_panics().then(|| self.panic_record()),
             code: Some(problem.code()),
         }
     }

@@ -64,7 +64,10 @@ impl Endpoints {
             .clock(Arc::clone(&clock))
             .webhook("/wait", receiver("wait"), Plain(on_event))
             .api(api("/api"))
-            .api(api("/long").long_running(Accept::new("long", "/operations")));
+            .api(
+                api("/long")
+                    .long_running(Accept::new("long", "/operations").retries(1, einmal::Backoff::default())),
+            );
         let (einmal, running) = service.start().await.unwrap();
         Self { einmal, store, clock, is_fixed, _running: running }
     }

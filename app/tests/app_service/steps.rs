@@ -209,7 +209,7 @@ async fn route_can_write_and_send_only_outside_its_steps() {
     let long = Api::new(Router::new().nest("/long", routes.clone())).unscoped();
     let service = Service::builder(store.clone())
         .api_in_tx(Api::new(routes).unscoped())
-        .api_in_tx(long.long_running(Accept::new("orders", "/operations")));
+        .api_in_tx(long.long_running(Accept::new("orders", "/operations").retries(1, BACKOFF)));
     let running = Running::start(service.destination("out", sent.clone()).serve(server, Router::new()));
     for prefix in ["", "/long"] {
         for (path, expected) in [("/outside", 200), ("/in-tx", 500), ("/writes", 500), ("/sends", 500)] {

@@ -66,9 +66,14 @@ type Recover =
 /// Requests run in no particular order. Callers in another scope get 404 when they poll. For browsers, expose
 /// `Retry-After`, `Location` and `Operation-Location` through CORS.
 ///
-/// A DELETE of `Operation-Location` returns 202 until the operation has ended. An operation that has not started is
-/// removed from the queue, so the DELETE returns 200 with the status `canceled`. If the process crashes repeatedly
-/// during one operation, it ends as `interrupted`.
+/// A 5xx that the [response policy](crate::ResponsePolicy) does not store is retried, and so is a handler that panics or
+/// exceeds its time limit. After ten attempts, the operation ends as `interrupted`, and becomes a dead letter that keeps
+/// its steps. Every other response is final. [`retries`](Self::retries) replaces this rule. With
+/// [`recover`](Self::recover) or [`OnUnknown::Park`], the first response is final unless you set `retries`.
+///
+/// A DELETE of `Operation-Location` returns 202 until the operation has ended. An operation that waits for its start or
+/// for a retry is removed from the queue, so the DELETE returns 200 with the status `canceled`. If the process crashes
+/// repeatedly during one operation, it ends as `interrupted`.
 ///
 /// During a rolling deployment, a worker that lacks a request's route logs a warning and hands the request to the other
 /// replicas immediately. If no replica has the route, the request is dead-lettered 15 minutes after it was accepted.
@@ -103,7 +108,8 @@ pub struct Accept {
     pub(super) caller: Option<Caller>,
     pub(super) recover: Option<Arc<Recover>>,
     on_unknown: Option<OnUnknown>,
-    pub(super) attempts: u32,
+    /// The attempts that were set with `retries`.
+    attempts: Option<u32>,
     backoff: Backoff,
     time_limit: Duration,
     bound: Bound,
@@ -141,7 +147,7 @@ impl Accept {
             caller: None,
             recover: None,
             on_unknown: None,
-            attempts: einmal::defaults::OPERATION_ATTEMPTS,
+            attempts: None,
             backoff: Backoff::default(),
             time_limit: einmal::defaults::OPERATION_TIME_LIMIT,
             bound: Bound::default(),
@@ -212,13 +218,15 @@ impl Accept {
     }
 
     /// Runs the handler up to `attempts` times (1 to 1,000), until it returns a response that the [response
-    /// policy](crate::ResponsePolicy) selects. The last attempt's response is final in any case. The default is one
-    /// attempt. Operations have neither durable retries nor a circuit breaker.
+    /// policy](crate::ResponsePolicy) selects. The last attempt's response is final in any case, and is not
+    /// dead-lettered. This replaces the [default retries](Accept). Operations have neither durable retries nor a circuit
+    /// breaker.
     ///
     /// If the policy does not select a response and the handler's inbox had lost its connection to the store, the
     /// handler runs again even without this setting, unless the route has `recover` or `OnUnknown::Park`.
     pub const fn retries(mut self, attempts: u32, backoff: Backoff) -> Self {
-        (self.attempts, self.backoff) = (attempts, backoff);
+        self.attempts = Some(attempts);
+        self.backoff = backoff;
         self
     }
 
@@ -273,9 +281,22 @@ impl Accept {
         self.recover.is_some() || self.on_unknown == Some(OnUnknown::Park)
     }
 
+    /// Returns whether only server errors are retried, and none of them becomes the operation's result.
+    pub(super) fn has_default_retries(&self) -> bool {
+        self.attempts.is_none() && !self.needs_recovery()
+    }
+
+    /// Returns how often the handler may run.
+    pub(super) fn max_attempts(&self) -> u32 {
+        match self.has_default_retries() {
+            true => einmal::defaults::OPERATION_ATTEMPTS,
+            false => self.attempts.unwrap_or(1),
+        }
+    }
+
     fn check(&self) -> Result<(), InvalidSetting> {
         InvalidSetting::unless_within("retry_after", &self.retry_after, Duration::from_secs(1)..=HOUR)?;
-        InvalidSetting::unless_within("retries", &self.attempts, 1..=1000)?;
+        InvalidSetting::unless_within("retries", &self.max_attempts(), 1..=1000)?;
         match self.headers.iter().find(|name| CREDENTIALS.contains(name)) {
             Some(name) => Err(InvalidSetting::new(
                 "header",
@@ -295,9 +316,9 @@ impl IdempotencyLayerBuilder {
     /// afterwards. Apply the layer outside any `nest`: the worker first tries the path that the layer saw, so an
     /// unnested route with that path would get the request.
     ///
-    /// The response of the last attempt is always stored as the operation's result, even if the [response
-    /// policy](Self::responses) does not select it. The policy still decides whether the handler's inbox writes and
-    /// outbox messages are committed with it.
+    /// A [final response](Accept) is stored as the operation's result, even if the [response policy](Self::responses)
+    /// does not select it. The policy still decides whether the handler's inbox writes and outbox messages are
+    /// committed with it.
     ///
     /// `max_request_body` can be at most 31 MiB. In `Observe` and `Off` mode, and for a request that passes without a
     /// key, the request is not stored and the client waits for the handler.
@@ -356,14 +377,14 @@ impl IdempotencyLayerBuilder {
         let jobs = Jobs::builder(Arc::clone(&store), &accept.name).prefix(&config.prefix);
         let jobs = jobs.bound(accept.bound).clock(clock).without_origin_tracking().build()?;
         let attempts =
-            (accept.attempts + if accept.recover.is_some() { RECOVER_ATTEMPTS } else { 0 }).min(1000);
+            (accept.max_attempts() + if accept.recover.is_some() { RECOVER_ATTEMPTS } else { 0 }).min(1000);
         let policy = config.policy(route.max_response).max_attempts(attempts).backoff(accept.backoff);
         let policy = accept.on_unknown.into_iter().fold(policy, PolicyBuilder::on_unknown);
         let policy = policy.time_limit(accept.time_limit).build()?;
         let worker = jobs.worker().policy(policy);
         // A request that is queued behind long-running handlers is not a stall.
         let worker = worker.worker(WorkerConfig { stalled_after: Duration::MAX, ..accept.worker });
-        // Only `Accept::retries` decides the retries. With a breaker, the failing requests of one caller would delay
+        // Only `Accept` decides the retries. With a breaker, the failing requests of one caller would delay
         // those of all others.
         let worker = worker.durable_retries(None).circuit_breaker(None);
         let mut worker = config.outbox.clone().into_iter().fold(configure(worker), JobWorkerBuilder::outbox);

@@ -88,8 +88,12 @@ where
         request.extensions_mut().insert(marker.clone());
         request.extensions_mut().insert(steps.clone());
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let is_last_attempt = claim.counters.failures.saturating_add(1) >= self.acceptor.settings.attempts;
-        let failed = |error: Box<dyn Error + Send + Sync>| match is_last_attempt {
+        let settings = &self.acceptor.settings;
+        let has_default_retries = settings.has_default_retries();
+        // Under the default retries, the last attempt fails like the others, and the worker then dead-letters it.
+        let is_final =
+            !has_default_retries && claim.counters.failures.saturating_add(1) >= settings.max_attempts();
+        let failed = |error: Box<dyn Error + Send + Sync>| match is_final {
             true => Failure::reject(einmal::ErrorChain::new(&*error).shortened()),
             false => Failure::retry(error),
         };
@@ -103,7 +107,10 @@ where
                 route.endpoint.record_failure(&claim.key, &einmal::ErrorChain::new(&*error).to_string());
                 failed(error)
             })?,
-            Err(_) if is_last_attempt && !self.acceptor.settings.needs_recovery() => {
+            Err(_)
+                if (is_final && !settings.needs_recovery())
+                    || (has_default_retries && route.stores_panics()) =>
+            {
                 tracing::error!(key = %claim.key, "the handler panicked");
                 return Ok(route.panic_record().into());
             }
@@ -117,7 +124,7 @@ where
         if parts.extensions.get::<Cancelled>().is_some() {
             return Err(Failure::cancelled());
         }
-        // The worker can't report these failures, because it stores the last response as a success.
+        // The worker can't report these failures, because it stores a final response as a success.
         route.record_response(&claim.key, parts.status, &parts.extensions);
         if steps.fault().is_some() {
             // The worker replaces this failure with the step's, which parks the request or waits for the store.
@@ -128,7 +135,7 @@ where
         // exception is a route on which a second run needs recovery first.
         if let Some(writes) = writes.as_deref()
             && !is_stored_by_policy
-            && !self.acceptor.settings.needs_recovery()
+            && !settings.needs_recovery()
         {
             // With the user's own pool, the store does not see the handler's errors, so it has to check.
             let failure = match writes.store_failure() {
@@ -139,17 +146,18 @@ where
                 return Err(failure.into());
             }
         }
-        if !is_stored_by_policy && !is_last_attempt {
-            return Err(Failure::retry(format!("the handler responded with {}", parts.status)));
-        }
         let status = parts.status;
+        let is_retried = if has_default_retries { status.is_server_error() } else { !is_final };
+        if !is_stored_by_policy && is_retried {
+            return Err(Failure::retry(describe(&parts)));
+        }
         let responded = Responded::new(&parts);
         let record = record(route, parts, body).await;
         let effect = match writes.filter(|_| is_stored_by_policy) {
             Some(writes) => match route.finish_writes(writes, responded, record.clone()).await {
                 Ok(effect) => effect,
                 Err(NotStored::StoreFailed(error)) => return Err(error.into()),
-                Err(NotStored::MayBeTemporary) if is_last_attempt => record.into(),
+                Err(NotStored::MayBeTemporary) if is_final => record.into(),
                 Err(reason) => return Err(failed(reason.to_string().into())),
             },
             None => record.into(),
@@ -158,6 +166,15 @@ where
             tracing::warn!(key = %claim.key, %status, "storing a server error as the final response; see the operation's result for the cause");
         }
         Ok(effect)
+    }
+}
+
+/// Describes a failed response for the log and the dead letter.
+fn describe(response: &response::Parts) -> String {
+    let status = response.status;
+    match response.extensions.get::<FailureCause>() {
+        Some(FailureCause(cause)) => format!("the handler responded with {status}: {cause}"),
+        None => format!("the handler responded with {status}"),
     }
 }
 

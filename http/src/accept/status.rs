@@ -1,5 +1,6 @@
 //! Builds the responses that describe a long-running operation: the 202, the status document and the result.
 
+use einmal::claim::FailReason;
 use einmal::jobs::Status;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, RETRY_AFTER, VARY};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
@@ -35,7 +36,7 @@ impl Acceptor {
         address: &str,
         status: &Status,
     ) -> Response<Body<R>> {
-        let mut response = match final_response(status) {
+        let mut response = match final_response(self.for_client(status)) {
             None => return self.accepted_response(address),
             // The boolean says whether the body was stored.
             Some(Ok((response, true))) => response,
@@ -61,6 +62,7 @@ impl Acceptor {
         status: &Status,
         code_while_running: StatusCode,
     ) -> Response<Body<R>> {
+        let status = self.for_client(status);
         let fields = match final_response::<()>(status) {
             None => return self.running_response(code_while_running, address, running_status(status)),
             Some(Ok((response, is_complete))) => finished_status(&response, is_complete),
@@ -76,6 +78,14 @@ impl Acceptor {
             }
         };
         document(StatusCode::OK, address, fields)
+    }
+
+    /// Returns the status that the client sees. An operation that has used up its default retries may have had a part of
+    /// its effect. As `failed`, it would invite a second request under a new key.
+    fn for_client<'a>(&self, status: &'a Status) -> &'a Status {
+        static INTERRUPTED: Status = Status::Interrupted;
+        let is_exhausted = matches!(status, Status::Failed(failed) if failed.reason == FailReason::Attempts);
+        if is_exhausted && self.settings.has_default_retries() { &INTERRUPTED } else { status }
     }
 
     fn running_response<R>(
@@ -118,7 +128,7 @@ fn final_response<R>(status: &Status) -> Option<FinalResponse<R>> {
             StatusCode::GONE,
             "canceled",
             "The operation was canceled",
-            "the operation was not carried out",
+            "the operation was not completed; an attempt that failed earlier may be partially applied",
         ),
         _ => return None,
     }))

@@ -73,8 +73,9 @@ async fn accepted_request_runs_again_after_losing_its_connection() {
         }
     });
     let layer = IdempotencyLayer::builder_in_tx(schema.store().await).unscoped();
+    let accept = Accept::new("q", "/operations").retries(1, einmal::Backoff::default());
     let Accepting { routes, worker, .. } =
-        layer.build_accepting(Accept::new("q", "/operations"), |layer| layer.layer(handler)).unwrap();
+        layer.build_accepting(accept, |layer| layer.layer(handler)).unwrap();
     tokio::spawn(async move { worker.run(CancellationToken::new()).await });
     let request = Request::post("/").header("idempotency-key", "k1").body(Full::default()).unwrap();
     // The second failure is the request's own fault, and is final.

@@ -67,8 +67,8 @@ impl<D: Driver> Fixture<D> {
 
     fn accepting_routes(&self) -> Routes {
         let handler = BoxCloneService::new(service_fn(run::<D::Store>));
-        let built =
-            self.layer().build_accepting(Accept::new("q", "/operations"), |layer| layer.layer(handler));
+        let accept = Accept::new("q", "/operations").retries(1, einmal::Backoff::default());
+        let built = self.layer().build_accepting(accept, |layer| layer.layer(handler));
         let Accepting { routes, worker, .. } = built.unwrap();
         tokio::spawn(async move { worker.run(CancellationToken::new()).await });
         Routes::new(routes)

@@ -87,7 +87,7 @@ async fn addresses_expire_eight_days_after_the_operation_ends() {
 #[tokio::test]
 async fn client_polls_the_address_until_the_final_response() {
     let fixture = Fixture::new();
-    let server = fixture.with_worker(accept()).await;
+    let server = fixture.with_worker(accept().retries(1, einmal::Backoff::default())).await;
     let client = reqwest_middleware::ClientBuilder::new(reqwest::Client::new())
         .with(einmal_http::client::SameKey::default())
         .build();

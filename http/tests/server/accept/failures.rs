@@ -1,8 +1,9 @@
 //! Tests of long-running operations that fail, are retried, are cancelled or are interrupted.
 
+use axum::extract::State;
 use einmal::outbox::{Message, Outbox, Sender};
-use einmal::{Backoff, Failure, OnUnknown, Recovered, SledConfig, SledStore};
-use einmal_http::{Inbox, Operation};
+use einmal::{Backoff, Failure, OnUnknown, Recovered, SledConfig, SledStore, Steps};
+use einmal_http::{Inbox, Operation, ResponsePolicy};
 
 use super::*;
 
@@ -21,10 +22,83 @@ async fn run_to_end(fixture: &Fixture, server: &Server, order: &'static str) -> 
     (status, result)
 }
 
+/// Like `final_status`, but lets the default backoff pass quickly.
+async fn status_after_retries(fixture: &Fixture, server: &Server, accepted: &Reply) -> Value {
+    loop {
+        let status = json(&server.get(expect_accepted(accepted).0).await);
+        if status["status"] != "running" {
+            return status;
+        }
+        fixture.clock.advance(SECOND);
+    }
+}
+
 #[tokio::test]
-async fn every_response_is_final_by_default() {
+async fn server_error_is_retried_and_then_dead_lettered_with_its_steps() {
+    async fn order(
+        State((runs, charges)): State<(GatedHandler, GatedHandler)>,
+        Extension(steps): Extension<Steps>,
+    ) -> StatusCode {
+        let charge = async { Ok::<_, std::io::Error>(charges.run().await) };
+        steps.run("charge", |_| charge).await.unwrap();
+        if runs.run().await <= 11 { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::CREATED }
+    }
+    let (fixture, charges) = (Fixture::new(), GatedHandler::default());
+    fixture.work.release(100);
+    charges.release(100);
+    let routes = Router::new().route("/", on_post(order)).with_state((fixture.work.clone(), charges.clone()));
+    let mut server = fixture.serve_routes(fixture.layer(), accept(), routes).await;
+    let jobs = server.worker.as_ref().unwrap().jobs().clone();
+    server.start_worker();
+    let accepted = server.fetch(post("/", "k1", "")).await;
+    assert_eq!(status_after_retries(&fixture, &server, &accepted).await["status"], "interrupted");
+    assert_eq!(server.fetch(post("/", "k1", "")).await.code(), "interrupted");
+    assert_eq!(fixture.work.effects(), 10);
+
+    // The redrive fails once more, and its retry succeeds.
+    assert!(jobs.redrive(&jobs.dead_letters(1).await.unwrap()[0]).await.unwrap());
+    fixture.drive(fixture.work.wait_started(11)).await;
+    assert_eq!(status_after_retries(&fixture, &server, &accepted).await["status"], "succeeded");
+    assert_eq!((fixture.work.effects(), charges.effects()), (12, 1));
+}
+
+#[tokio::test]
+async fn panic_and_timeout_are_retried_like_a_server_error() {
+    for (order, released) in [("panics", 100), ("hangs", 0)] {
+        let fixture = Fixture::new();
+        let server = fixture.with_worker(accept().time_limit(10 * SECOND)).await;
+        fixture.work.release(released);
+        let accepted = server.fetch(post("/reports", "k1", order)).await;
+        assert_eq!(status_after_retries(&fixture, &server, &accepted).await["status"], "interrupted");
+        assert_eq!(*fixture.work.started.borrow(), 10, "{order}");
+    }
+}
+
+#[tokio::test]
+async fn first_response_is_final_if_it_is_a_4xx_or_is_stored_or_a_second_run_is_forbidden() {
+    let unknown = accept().recover(async |_| Ok(Recovered::Unknown));
+    for (policy, accept, order, code) in [
+        (ResponsePolicy::Deterministic, accept(), "problem", 409),
+        (ResponsePolicy::SuccessOnly, accept(), "unknown", 404),
+        (ResponsePolicy::Everything, accept(), "fails", 502),
+        (ResponsePolicy::Everything, accept(), "panics", 500),
+        (ResponsePolicy::Deterministic, accept().on_unknown(OnUnknown::Park), "fails", 502),
+        (ResponsePolicy::Deterministic, unknown, "fails", 502),
+    ] {
+        let fixture = Fixture::new();
+        let mut server = fixture.serve(fixture.layer().responses(policy), accept).await;
+        server.start_worker();
+        fixture.work.release(100);
+        let (status, result) = run_to_end(&fixture, &server, order).await;
+        assert_eq!(status["status"], "failed", "{order}");
+        assert_eq!((result.status.as_u16(), fixture.work.effects()), (code, 1), "{order}");
+    }
+}
+
+#[tokio::test]
+async fn with_one_attempt_every_response_is_final() {
     let fixture = Fixture::new();
-    let server = fixture.with_worker(accept()).await;
+    let server = fixture.with_worker(accept().retries(1, NO_BACKOFF)).await;
     fixture.work.release(100);
     let (status, result) = run_to_end(&fixture, &server, "fails").await;
     assert_eq!(
@@ -133,7 +207,7 @@ async fn run_interrupted_by_shutdown_is_retried_recovered_or_parked() {
 #[tokio::test]
 async fn handler_timeout_fails_the_operation() {
     let fixture = Fixture::new();
-    let server = fixture.with_worker(accept().time_limit(SECOND)).await;
+    let server = fixture.with_worker(accept().time_limit(SECOND).retries(1, NO_BACKOFF)).await;
     let (status, result) = run_to_end(&fixture, &server, "hangs").await;
     assert_eq!(
         (&status["status"], result.code(), *fixture.work.started.borrow()),
@@ -154,8 +228,9 @@ async fn writes_and_messages_commit_only_if_the_policy_stores_the_response() {
     };
     let routes = Router::new().route("/book", on_post(book));
     let layer = IdempotencyLayer::builder_in_tx(store.clone()).unscoped().outbox(Outbox::new(["out"]));
+    let accept = accept().respond(Respond::WhenDone).retries(1, NO_BACKOFF);
     let Accepting { routes, worker, .. } =
-        layer.build_accepting(accept().respond(Respond::WhenDone), |layer| routes.layer(layer)).unwrap();
+        layer.build_accepting(accept, |layer| routes.layer(layer)).unwrap();
     tokio::spawn(async move { worker.run(CancellationToken::new()).await });
     let server = serve(routes).await;
     for (order, status) in [("fails", 502), ("fine", 201), ("fails", 502), ("fine", 201)] {
