@@ -40,9 +40,9 @@ use axum::routing::Route;
 #[cfg(feature = "api-client")]
 pub use einmal_http::client;
 pub use einmal_http::{
-    Accept, BODY_NOT_KEPT, Cancelled, DoNotKeep, Execution, Fingerprints, IdempotencyLayer,
-    IdempotencyLayerBuilder, InFlight, MissingKey, NoScope, OnAbandon, OnStoreError, Operation, Progress,
-    REPLAYED, Respond, ResponsePolicy, Writes,
+    Accept, Cancelled, DoNotKeep, Execution, Fingerprints, IdempotencyLayer, IdempotencyLayerBuilder,
+    InFlight, MissingKey, NoScope, OnAbandon, OnStoreError, Operation, Progress, REPLAYED, Respond,
+    ResponsePolicy, Writes,
 };
 use tower_layer::Layer;
 

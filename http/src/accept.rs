@@ -29,7 +29,6 @@ pub use self::config::{Accept, Respond};
 pub use self::operations::Operations;
 pub use self::progress::{Cancelled, Progress};
 pub(crate) use self::runner::StoredRequestMarker;
-pub use self::status::BODY_NOT_KEPT;
 use crate::IdempotencyLayer;
 
 /// The maximum size of a stored request body. The remaining 1 MiB of a job is for the path and headers.

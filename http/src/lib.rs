@@ -191,7 +191,7 @@ mod timeout;
 pub mod webhook;
 mod writes;
 
-pub use accept::{Accept, Accepting, BODY_NOT_KEPT, Cancelled, Operations, Progress, Respond};
+pub use accept::{Accept, Accepting, Cancelled, Operations, Progress, Respond};
 pub use body::Body;
 pub use config::IdempotencyLayerBuilder;
 pub use fingerprint::Fingerprints;

@@ -80,7 +80,7 @@ impl Route {
     }
 
     /// Returns the record for a response whose body is not stored. Headers are included only for long-running
-    /// operations, because their clients never see the original response.
+    /// operations, whose status document shows them.
     fn record_without_body(&self, parts: &response::Parts) -> Bytes {
         let with_headers = self.acceptor.as_ref().map(|_| replay::write(parts, &self.replay_headers, None));
         with_headers

@@ -32,7 +32,7 @@ type OperationResponse = Response<Body<Empty<Bytes>>>;
 /// |---|---|
 /// | `GET` on `Operation-Location` | 200 with JSON, whose `status` is `running`, `succeeded`, `failed`, `interrupted` or `canceled` |
 /// | `DELETE` on `Operation-Location` | requests cancellation; the same JSON, with 202 while the operation runs |
-/// | `GET` on `Location` | 202 while the operation runs, then the stored response |
+/// | `GET` on `Location` | 202 while the operation runs, then the stored response, or 410 if that was too large to store |
 /// | another caller's operation, or an expired one | 404 |
 ///
 /// `GET` requests support `Prefer: wait`.

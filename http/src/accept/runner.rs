@@ -242,7 +242,7 @@ async fn record<R: http_body::Body<Data = Bytes>>(route: &Route, parts: response
     if replay::lacks_body(&record) {
         tracing::warn!(
             max = route.max_response,
-            "the response is too large or is a stream; the client will get it without a body"
+            "the response is too large or is a stream; the client will get 410 instead"
         );
     }
     record

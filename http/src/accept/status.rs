@@ -2,7 +2,7 @@
 
 use einmal::claim::FailReason;
 use einmal::jobs::Status;
-use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, RETRY_AFTER, VARY};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, LOCATION, RETRY_AFTER, VARY};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -14,9 +14,6 @@ use crate::problem::{self, Problem};
 use crate::replay::{self, REPLAYED};
 use crate::route::Route;
 
-/// The header that marks the result of a long-running operation whose body was not stored, for example because it was
-/// too large. The result has its status and headers, but no body.
-pub const BODY_NOT_KEPT: HeaderName = HeaderName::from_static("idempotent-body-not-kept");
 const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-location");
 
 impl Acceptor {
@@ -36,16 +33,12 @@ impl Acceptor {
         address: &str,
         status: &Status,
     ) -> Response<Body<R>> {
-        let mut response = match final_response(self.for_client(status)) {
+        let mut response = match final_response::<R>(self.for_client(status)) {
             None => return self.accepted_response(address),
             // The boolean says whether the body was stored.
             Some(Ok((response, true))) => response,
-            Some(Ok((mut response, false))) => {
-                let headers = response.headers_mut();
-                // An empty body is neither JSON nor compressed.
-                drop((headers.remove(CONTENT_TYPE), headers.remove(CONTENT_ENCODING)));
-                headers.insert(BODY_NOT_KEPT, HeaderValue::from_static("true"));
-                response
+            Some(Ok((response, false))) => {
+                problem::not_stored(Some(response.status())).response(route.config.type_base.as_deref())
             }
             Some(Err(problem)) => problem.response(route.config.type_base.as_deref()),
         };

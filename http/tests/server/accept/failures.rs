@@ -112,19 +112,22 @@ async fn with_one_attempt_every_response_is_final() {
         (&status["error"]["code"], result.code()),
         (&json!("handler-panicked"), "handler-panicked".to_owned())
     );
+    assert_eq!(fixture.work.effects(), 3);
+}
 
+#[tokio::test]
+async fn result_that_is_too_large_to_store_gets_410() {
+    let fixture = Fixture::new();
+    let server = fixture.with_worker(accept()).await;
+    fixture.work.release(100);
     let (status, result) = run_to_end(&fixture, &server, "long").await;
     assert_eq!((&status["status"], &status["response"]["body_kept"]), (&json!("succeeded"), &json!(false)));
     assert_eq!(status["response"]["headers"]["location"], "/reports/1");
-    assert_eq!(
-        (result.status, result.header("location"), result.body.len()),
-        (StatusCode::CREATED, Some("/reports/1"), 0)
-    );
-    assert_eq!(
-        (result.header("idempotent-body-not-kept"), result.header("content-type")),
-        (Some("true"), None)
-    );
-    assert_eq!(fixture.work.effects(), 4);
+    assert_eq!((result.status, result.code().as_str()), (StatusCode::GONE, "response-not-kept"));
+    let first =
+        fixture.drive(server.fetch(with_header(post("/reports", "k2", "long"), "prefer", "wait=600")));
+    assert_eq!(first.await.code(), "response-not-kept");
+    assert_eq!(fixture.work.effects(), 2);
 }
 
 #[tokio::test]
