@@ -27,7 +27,9 @@ mod key;
 mod retryable;
 mod same_key;
 mod stored_keys;
+mod unknown;
 
 pub use key::OperationKey;
 pub use same_key::SameKey;
 pub use stored_keys::KeptKeys;
+pub use unknown::OutcomeUnknown;

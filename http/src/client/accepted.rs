@@ -1,15 +1,14 @@
-//! Reads a 202 response: extracts the operation's addresses, and buffers the response so that it can be returned
-//! later.
+//! Reads a 202 response: extracts the operation's addresses, and keeps them out of the final response.
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, LOCATION};
+use http::header::LOCATION;
 use http::{HeaderName, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use reqwest::{Body, Response, ResponseBuilderExt, Url};
 
 const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-location");
 
-/// The maximum number of bytes read from a 202 or a status document. Both are normally small.
+/// The maximum number of bytes read from a status document, which is normally small.
 const MAX_BODY: usize = 1 << 20;
 
 /// The status and result addresses of an operation. They are sensitive, so this type has no `Debug`.
@@ -32,34 +31,6 @@ impl Addresses {
             (url.origin() == request.origin()).then_some(url)
         };
         Some(Self { status: address(OPERATION_LOCATION)?, result: address(LOCATION)? })
-    }
-}
-
-/// A buffered 202. If its body stayed on the connection, the request timeout could expire before the caller reads it.
-pub(super) struct Accepted(http::Response<Bytes>);
-
-impl Accepted {
-    /// Splits a response into its head and the body that still has to be [read](Self::read).
-    pub(super) fn split(response: Response) -> (Self, Body) {
-        let (mut head, body) = http::Response::from(response).into_parts();
-        head.headers.remove(CONTENT_LENGTH);
-        for name in [OPERATION_LOCATION, LOCATION] {
-            if let Some(address) = head.headers.get_mut(name) {
-                address.set_sensitive(true);
-            }
-        }
-        (Self(http::Response::from_parts(head, Bytes::new())), body)
-    }
-
-    /// Buffers the body. An unreadable body is left empty, because only the addresses matter.
-    pub(super) async fn read(&mut self, body: Body) {
-        let body = read_limited(body).await.unwrap_or_default();
-        self.0.headers_mut().insert(CONTENT_LENGTH, body.len().into());
-        *self.0.body_mut() = body;
-    }
-
-    pub(super) fn into_response(self, url: Url) -> Response {
-        with_url(url, self.0)
     }
 }
 

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use einmal::{Backoff, Clock};
 use http::{Extensions, HeaderMap, HeaderName, Method, StatusCode, Version};
-use reqwest::{Body, Request, Response, Url};
+use reqwest::{Request, Response, Url};
 use reqwest_middleware::{Error, Next};
 use serde::Deserialize;
 
-use super::accepted::{Accepted, Addresses, read_limited, with_url};
+use super::accepted::{Addresses, read_limited, with_url};
 use super::retryable::{is_permanent, is_replayed, is_transient};
+use super::unknown::{OutcomeUnknown, Stopped};
 use crate::timeout::with_timeout;
 
 /// The minimum wait before a poll, regardless of `Retry-After` and the backoff.
@@ -20,7 +21,8 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of one poll.
 enum PollResult {
-    Running(Response, Addresses),
+    /// The operation is still running. Holds the wait that the server requested.
+    Running(Duration, Addresses),
     /// The operation's final response.
     Final(Response),
     /// The operation's response was a redirect, and this is the response from its target.
@@ -41,59 +43,59 @@ pub(super) struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    /// Returns the final response, or else the last 202. It never returns the failure of a poll, which the caller
-    /// would mistake for a failure of the operation.
-    pub(super) async fn run(&self, response: Response, extensions: &mut Extensions) -> Response {
-        let Some(addresses) = Addresses::from_response(&response, &self.poll.original_url) else {
-            return response;
+    /// Returns the final response. It never returns the response to a failed poll, which the caller would mistake for a
+    /// failure of the operation.
+    pub(super) async fn run(
+        &self,
+        response: Response,
+        extensions: &mut Extensions,
+    ) -> Result<Response, Error> {
+        let Some(mut addresses) = Addresses::from_response(&response, &self.poll.original_url) else {
+            return Ok(response);
         };
         let url = response.url().clone();
         let wait = self.retry_after(&response);
-        let (mut last_accepted, body) = Accepted::split(response);
-        let polls = async {
-            self.buffer_body(&mut last_accepted, body).await;
-            self.until_final(addresses, wait, &mut last_accepted, &url, extensions).await
-        };
-        with_timeout(self.clock, self.limit, polls).await.flatten().unwrap_or_else(|| {
-            tracing::warn!("stopped polling without a final response; returning the last 202");
-            last_accepted.into_response(url)
+        // An unread response would hold its connection for as long as the polling lasts.
+        drop(response);
+        let polls = self.until_final(&mut addresses, wait, &url, extensions);
+        let result = with_timeout(self.clock, self.limit, polls).await.unwrap_or(Err(Stopped::TimedOut));
+        result.map_err(|reason| {
+            let key = self.poll.key.clone();
+            Error::middleware(OutcomeUnknown { key, status_url: addresses.status, reason })
         })
     }
 
-    /// Polls until there is a final response. Returns `None` if a poll is refused, or the next poll would be too
-    /// late.
+    /// Polls until there is a final response. Fails if a poll is refused, or the next poll would be too late.
     async fn until_final(
         &self,
-        mut addresses: Addresses,
+        addresses: &mut Addresses,
         mut wait: Duration,
-        last_accepted: &mut Accepted,
         url: &Url,
         extensions: &mut Extensions,
-    ) -> Option<Response> {
+    ) -> Result<Response, Stopped> {
         let began = self.clock.monotonic();
         let mut failures = 0_u32;
         loop {
             wait = wait.max(MIN_WAIT);
             if wait >= self.limit.saturating_sub(self.clock.monotonic().saturating_sub(began)) {
-                return None;
+                return Err(Stopped::TimedOut);
             }
             self.clock.sleep(wait).await;
-            let result = with_timeout(self.clock, POLL_TIMEOUT, self.poll_once(&addresses, extensions)).await;
+            let result = with_timeout(self.clock, POLL_TIMEOUT, self.poll_once(addresses, extensions)).await;
             match result.unwrap_or(PollResult::Unavailable(Duration::ZERO)) {
-                PollResult::Running(response, new_addresses) => {
-                    (addresses, wait, failures) = (new_addresses, self.retry_after(&response), 0);
-                    let body;
-                    (*last_accepted, body) = Accepted::split(response);
-                    self.buffer_body(last_accepted, body).await;
+                PollResult::Running(retry_after, new_addresses) => {
+                    *addresses = new_addresses;
+                    wait = retry_after;
+                    failures = 0;
                 }
-                PollResult::Final(response) => return Some(with_url(url.clone(), response.into())),
-                PollResult::Redirected(response) => return Some(response),
+                PollResult::Final(response) => return Ok(with_url(url.clone(), response.into())),
+                PollResult::Redirected(response) => return Ok(response),
                 PollResult::Unavailable(retry_after) => {
                     failures = failures.saturating_add(1);
                     wait = retry_after.max(self.backoff.delay(failures));
                     tracing::debug!(failures, ?wait, "poll failed; retrying");
                 }
-                PollResult::Refused => return None,
+                PollResult::Refused => return Err(Stopped::Refused),
             }
         }
     }
@@ -107,7 +109,7 @@ impl Follower<'_> {
             Err(_) => return PollResult::Unavailable(Duration::ZERO),
         };
         if let Some(new_addresses) = Addresses::from_response(&response, &self.poll.original_url) {
-            return PollResult::Running(response, new_addresses);
+            return PollResult::Running(self.retry_after(&response), new_addresses);
         }
         if is_replayed(&response) {
             return PollResult::Final(response);
@@ -140,10 +142,6 @@ impl Follower<'_> {
         einmal::json::read(&body).is_ok_and(|Status { status }| status == "succeeded" || status == "failed")
     }
 
-    async fn buffer_body(&self, accepted: &mut Accepted, body: Body) {
-        with_timeout(self.clock, POLL_TIMEOUT, accepted.read(body)).await;
-    }
-
     fn retry_after(&self, response: &Response) -> Duration {
         crate::retry_after::read(response.headers(), self.clock).unwrap_or_default()
     }
@@ -153,6 +151,8 @@ impl Follower<'_> {
 pub(super) struct PollTemplate {
     /// The URL of the original request.
     original_url: Url,
+    /// The key of the original request, which no poll sends.
+    key: String,
     headers: HeaderMap,
     timeout: Option<Duration>,
     version: Version,
@@ -163,8 +163,10 @@ impl PollTemplate {
     /// unknown.
     pub(super) fn from_request(request: &Request, key: &HeaderName) -> Self {
         let headers = request.headers().iter().filter(|(name, _)| *name != key && !is_operation_header(name));
+        let value = request.headers().get(key).map(|value| String::from_utf8_lossy(value.as_bytes()));
         Self {
             original_url: request.url().clone(),
+            key: value.unwrap_or_default().into_owned(),
             headers: headers.map(|(name, value)| (name.clone(), value.clone())).collect(),
             timeout: request.timeout().copied(),
             version: request.version(),

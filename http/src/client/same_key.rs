@@ -60,11 +60,10 @@ use super::retryable::{is_permanent, is_replayed, is_transient};
 /// | another such 202 | polled again after its `retry-after`, and after at least one second |
 /// | any other response with `idempotent-replayed: true` | returned regardless of status, with the `url()` of the first 202 |
 /// | no response within a minute, an error, 408, 409, 429 or 5xx | polled again with a backoff; does not count as an attempt |
-/// | any other response, such as 401 or 404 | not the operation's response, so the last 202 is returned |
+/// | any other response, such as 401 or 404 | not the operation's response, so `send` fails |
 ///
-/// The last 202 is also returned when [`follow_for`](Self::follow_for) expires. **A returned 202 means that the
-/// request was accepted and its outcome is unknown**, although `error_for_status` treats it as success. Poll its
-/// addresses later, or send the request again with the same key.
+/// `send` also fails when [`follow_for`](Self::follow_for) expires. In both cases the error is an
+/// [`OutcomeUnknown`](super::OutcomeUnknown), which has the key and the operation's status address.
 ///
 /// - **Credentials.** A poll has the headers of the original request, except the key, `content-*`, `if-*`, `prefer`
 ///   and similar headers. It has neither the body nor the query. A 202 that points to a different origin (scheme,
@@ -144,7 +143,7 @@ impl SameKey {
 
     /// Sets how long to [poll](#long-operations) after a 202 arrives. The default is an hour.
     ///
-    /// The last 202 is returned when this time has passed, or earlier if the next poll would be too late.
+    /// The request fails when this time has passed, or earlier if the next poll would be too late.
     /// [`Duration::ZERO`] disables polling, so that every 202 is returned unchanged.
     #[must_use]
     pub const fn follow_for(mut self, limit: Duration) -> Self {
@@ -217,7 +216,7 @@ impl Middleware for SameKey {
         let response = self.send(request, extensions, next.clone()).await?;
         let follow =
             Follower { poll, limit: self.follow_for, backoff: self.backoff, clock: &*self.clock, next };
-        Ok(follow.run(response, extensions).await)
+        follow.run(response, extensions).await
     }
 }
 

@@ -9,7 +9,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use einmal::{Backoff, Clock, Timestamp};
-use einmal_http::client::SameKey;
+use einmal_http::client::{OutcomeUnknown, SameKey};
 use einmal_testkit::ManualClock;
 use futures_util::future::BoxFuture;
 use http::request::Parts;
@@ -144,6 +144,15 @@ async fn send(request: RequestBuilder) -> Response {
     tokio::time::timeout(10 * SECOND, request.send()).await.unwrap().unwrap()
 }
 
+/// Sends a request whose polling must fail.
+async fn send_unfinished(request: RequestBuilder) -> OutcomeUnknown {
+    let error = tokio::time::timeout(10 * SECOND, request.send()).await.unwrap().unwrap_err();
+    let reqwest_middleware::Error::Middleware(error) = error else { panic!("{error:?}") };
+    let unknown: OutcomeUnknown = error.downcast().unwrap();
+    assert_eq!(unknown.status_url().path(), STATUS);
+    unknown
+}
+
 async fn status_and_text(response: Response) -> String {
     format!("{} {}", response.status().as_u16(), response.text().await.unwrap())
 }
@@ -219,37 +228,38 @@ async fn poll_that_times_out_is_retried() {
 }
 
 #[tokio::test]
-async fn request_timeout_applies_per_poll_and_the_last_202_stays_readable() {
-    // By the time the first 202 is returned, its request timeout has long expired.
+async fn request_timeout_applies_per_poll() {
     let mock = Mock::serve([accepted("1"), Step::Hang, respond(404, &[], "")]).await;
-    let response = send(mock.post(SameKey::default()).timeout(SECOND)).await;
-    assert_eq!((status_and_text(response).await.as_str(), mock.paths().len()), ("202 running 1", 3));
+    send_unfinished(mock.post(SameKey::default()).timeout(SECOND)).await;
+    assert_eq!(mock.paths().len(), 3);
 }
 
 #[tokio::test]
-async fn response_without_the_replayed_header_is_not_final() {
+async fn refused_poll_is_an_error_with_the_key_and_the_status_address() {
     for status in [200, 202, 401, 403, 404] {
         let mock =
             Mock::serve([accepted("1"), accepted("2"), respond(status, &[], ""), final_response()]).await;
-        assert_eq!(status_and_text(mock.pay().await).await, "202 running 2", "{status}");
+        let unknown = send_unfinished(mock.post(SameKey::default())).await;
+        assert_eq!(mock.seen.borrow()[0].headers["idempotency-key"], unknown.key());
+        assert_eq!(unknown.status_url().as_str(), format!("{}{STATUS}", mock.url));
+        assert!(unknown.to_string().contains("refused"), "{status}: {unknown}");
     }
 }
 
 #[tokio::test]
-async fn last_202_is_returned_when_follow_for_expires() {
+async fn request_fails_when_follow_for_expires() {
     let limited = || SameKey::default().follow_for(MINUTE);
     // The next poll would be too late.
     let mock = Mock::serve([accepted("30"), accepted("20"), accepted("15"), final_response()]).await;
-    let response = send(mock.post(limited())).await;
-    assert!(response.headers()["operation-location"] == STATUS && response.headers()["location"] == RESULT);
-    assert_eq!((status_and_text(response).await.as_str(), mock.waits()), ("202 running 15", vec![30, 20]));
+    assert!(send_unfinished(mock.post(limited())).await.to_string().contains("follow_for"));
+    assert_eq!(mock.waits(), [30, 20]);
     // The limit expires in the middle of a poll.
     let mock = Mock::serve([accepted("50"), Step::Hang]).await;
-    let (response, ()) = tokio::join!(send(mock.post(limited())), mock.advance_at(2, 10 * SECOND));
-    assert_eq!(status_and_text(response).await, "202 running 50");
+    let (unknown, ()) = tokio::join!(send_unfinished(mock.post(limited())), mock.advance_at(2, 10 * SECOND));
+    assert!(unknown.to_string().contains("follow_for"), "{unknown}");
     // The largest possible values do not overflow.
     let mock = Mock::serve([accepted("1"), accepted("18446744073709551615")]).await;
-    assert_eq!(send(mock.post(SameKey::default().follow_for(Duration::MAX))).await.status(), 202);
+    send_unfinished(mock.post(SameKey::default().follow_for(Duration::MAX))).await;
 }
 
 #[tokio::test]
@@ -278,7 +288,7 @@ async fn another_origin_is_never_polled() {
         let foreign = || respond(202, &[("operation-location", status), ("location", result)], "foreign");
         let mock = Mock::serve([foreign(), accepted("1"), foreign()]).await;
         assert_eq!(status_and_text(mock.pay().await).await, "202 foreign");
-        assert_eq!(status_and_text(mock.pay().await).await, "202 running 1");
+        send_unfinished(mock.post(SameKey::default())).await;
         assert!(other.paths().is_empty());
     }
     // An origin reached through a redirect is not polled either.
@@ -308,11 +318,13 @@ async fn redirect_target_is_final_only_if_the_operation_has_ended() {
 
 #[tokio::test]
 async fn operation_addresses_do_not_appear_in_debug_or_errors() {
-    for last in [respond(422, &[REPLAYED], ""), accepted("7200")] {
-        let response = Mock::serve([accepted("1"), last]).await.pay().await;
-        let shown = format!("{response:?} {:?}", response.error_for_status_ref().err());
-        assert!(!shown.contains("s3cret") && shown.contains("/pay"), "{shown}");
-    }
+    let response = Mock::serve([accepted("1"), respond(422, &[REPLAYED], "")]).await.pay().await;
+    let shown = format!("{response:?} {:?}", response.error_for_status_ref().err());
+    assert!(!shown.contains("s3cret") && shown.contains("/pay"), "{shown}");
+    let mock = Mock::serve([accepted("1"), accepted("7200")]).await;
+    let unknown = send_unfinished(mock.post(SameKey::default())).await;
+    let shown = format!("{unknown:?} {unknown}");
+    assert!(!shown.contains("s3cret") && !shown.contains(unknown.key()), "{shown}");
 }
 
 #[tokio::test]
@@ -321,7 +333,7 @@ async fn redirect_refused_by_reqwest_ends_polling() {
         Mock::serve([accepted("1"), respond(303, &[REPLAYED, ("location", "/own")], ""), final_response()])
             .await;
     let client = mock.client(SameKey::default(), Policy::custom(|attempt| attempt.error("none wanted")));
-    assert_eq!(status_and_text(send(client.post(&mock.url)).await).await, "202 running 1");
+    send_unfinished(client.post(&mock.url)).await;
 }
 
 /// Numbers each request in a header, like a middleware that renews a token. It fails on the second request.
