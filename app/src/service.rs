@@ -119,8 +119,8 @@ impl<S: DedupStore + Clone> Service<S> {
     /// stores in one call.
     ///
     /// The variables `EINMAL_CONCURRENCY`, `EINMAL_RATE_LIMIT` and `EINMAL_RETENTION` override the settings of all
-    /// consumers, or of one if its scope is appended. `EINMAL_RETENTION` also raises the retention of APIs and webhooks,
-    /// but never lowers it. `EINMAL_LOG_FORMAT=json` selects JSON logs.
+    /// consumers, or of one if its scope is appended. `EINMAL_RETENTION` also raises the retention of APIs and
+    /// webhooks, but never lowers it. `EINMAL_LOG_FORMAT=json` selects JSON logs.
     pub fn builder(store: S) -> Self {
         Self { store, plan: Plan::new() }
     }

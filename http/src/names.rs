@@ -1,6 +1,7 @@
 //! The names of this crate's metrics. The metrics of the core crate are in `einmal::names`.
 
-/// Counter: requests that need or use a key, and those that the scope function refuses, by label `answer`. Its values are:
+/// Counter: requests that need or use a key, and those that the scope function refuses, by label `answer`. Its values
+/// are:
 ///
 /// - `ran`: the handler ran, and its response was stored.
 /// - `not_kept`: the handler ran, and its response was not stored.

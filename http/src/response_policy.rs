@@ -18,9 +18,10 @@ use crate::writes::Writes;
 ///
 /// A panic in the handler gives a 500, which is treated like any other 500, because the effect may have happened.
 ///
-/// No policy stores the rejections of axum's extractors, such as `Json` and `Path`, or its empty 405, because the handler
-/// has not run. They are recognized by their text, so add [`DoNotKeep`] to the rejections of other extractors, and to
-/// those that you rewrite. In a long operation, a rejection is treated like a response of the handler.
+/// No policy stores the rejections of axum's extractors, such as `Json` and `Path`, or its empty 405, because the
+/// handler has not run. They are recognized by their text, so add [`DoNotKeep`] to the rejections of other
+/// extractors, and to those that you rewrite. In a long operation, a rejection is treated like a response of the
+/// handler.
 ///
 /// 1xx responses are never stored. Whether a stored error response commits the handler's writes is a
 /// [separate setting](crate::IdempotencyLayerBuilder::on_error_response).

@@ -22,9 +22,9 @@ impl ServiceHandle {
     /// axum 0.7 or 0.8, or pass them to `actix_route`. On axum 0.8, you can also merge or nest them after your router's
     /// `with_state`, which an API whose paths have parameters needs.
     ///
-    /// **The layers that your router already has do not cover these routes**, so authenticate in `Api::scope` or
-    /// with `Api::layer`.
-    /// Each request runs on a task of its own, which has the request's extensions and span, but no task-local values.
+    /// **The layers that your router already has do not cover these routes**, so authenticate in `Api::scope` or with
+    /// `Api::layer`. Each request runs on a task of its own, which has the request's extensions and span, but no
+    /// task-local values.
     ///
     /// During a shutdown, they keep working until its [delay](crate::Service::shutdown_delay) has passed and the
     /// consumers and tasks have stopped. They then respond with 503, and do so earlier if a new request would get less

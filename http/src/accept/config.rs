@@ -66,9 +66,9 @@ type Recover =
 /// Requests run in no particular order. Callers in another scope get 404 when they poll. For browsers, expose
 /// `Retry-After`, `Location` and `Operation-Location` through CORS.
 ///
-/// A 5xx that the [response policy](crate::ResponsePolicy) does not store is retried, and so is a handler that panics or
-/// exceeds its time limit. After ten attempts, the operation ends as `interrupted`, and becomes a dead letter that keeps
-/// its steps. Every other response is final. [`retries`](Self::retries) replaces this rule. With
+/// A 5xx that the [response policy](crate::ResponsePolicy) does not store is retried, and so is a handler that panics
+/// or exceeds its time limit. After ten attempts, the operation ends as `interrupted`, and becomes a dead letter that
+/// keeps its steps. Every other response is final. [`retries`](Self::retries) replaces this rule. With
 /// [`recover`](Self::recover) or [`OnUnknown::Park`], the first response is final unless you set `retries`.
 ///
 /// A DELETE of `Operation-Location` returns 202 until the operation has ended. An operation that waits for its start or
@@ -219,8 +219,8 @@ impl Accept {
 
     /// Runs the handler up to `attempts` times (1 to 1,000), until it returns a response that the [response
     /// policy](crate::ResponsePolicy) selects. The last attempt's response is final in any case, and is not
-    /// dead-lettered. This replaces the [default retries](Accept). Operations have neither durable retries nor a circuit
-    /// breaker.
+    /// dead-lettered. This replaces the [default retries](Accept). Operations have neither durable retries nor a
+    /// circuit breaker.
     ///
     /// If the policy does not select a response and the handler's inbox had lost its connection to the store, the
     /// handler runs again even without this setting, unless the route has `recover` or `OnUnknown::Park`.

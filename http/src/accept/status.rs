@@ -73,8 +73,8 @@ impl Acceptor {
         document(StatusCode::OK, address, fields)
     }
 
-    /// Returns the status that the client sees. An operation that has used up its default retries may have had a part of
-    /// its effect. As `failed`, it would invite a second request under a new key.
+    /// Returns the status that the client sees. An operation that has used up its default retries may have had a part
+    /// of its effect. As `failed`, it would invite a second request under a new key.
     fn for_client<'a>(&self, status: &'a Status) -> &'a Status {
         static INTERRUPTED: Status = Status::Interrupted;
         let is_exhausted = matches!(status, Status::Failed(failed) if failed.reason == FailReason::Attempts);

@@ -14,7 +14,7 @@ use reqwest::Url;
 ///
 /// fn key_to_retry_with(error: &reqwest_middleware::Error) -> Option<&str> {
 ///     let reqwest_middleware::Error::Middleware(error) = error else { return None };
-///     error.downcast_ref().map(OutcomeUnknown::key)
+///     error.downcast_ref::<OutcomeUnknown>().map(OutcomeUnknown::key)
 /// }
 /// ```
 pub struct OutcomeUnknown {

@@ -115,7 +115,7 @@ async fn inline_disconnect_releases_the_claim_if_configured() {
 #[tokio::test]
 async fn abandoned_call_gets_500_after_the_lifetime_of_its_key_until_an_operator_completes_it() {
     // The first record outlives the doubt, and the second has expired when the operator acts.
-    for idle in [Duration::ZERO, Duration::from_hours(9 * 24)] {
+    for idle in [Duration::ZERO, Duration::from_hours(48)] {
         let (clock, calls) = (ManualClock::new(), Journal::default());
         let store = store(&clock);
         let inline = layer(&clock, &store).execution(Execution::Inline(OnAbandon::Release));
@@ -131,6 +131,7 @@ async fn abandoned_call_gets_500_after_the_lifetime_of_its_key_until_an_operator
                 Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(charge))))
             }
         });
+        let inline = inline.retention(Duration::from_hours(24));
         let service = inline.key_lifetime(Duration::from_hours(1)).build().unwrap().layer(pay);
         let send = || {
             let request = Request::post("/pay").header("idempotency-key", "k1");
