@@ -40,9 +40,9 @@ use axum::routing::Route;
 #[cfg(feature = "api-client")]
 pub use einmal_http::client;
 pub use einmal_http::{
-    Accept, BODY_NOT_KEPT, Cancelled, DoNotKeep, Execution, Fingerprints, IdempotencyLayer,
-    IdempotencyLayerBuilder, InFlight, MissingKey, NoScope, OnAbandon, OnStoreError, Operation, Progress,
-    REPLAYED, Respond, ResponsePolicy, Writes,
+    Accept, Cancelled, DoNotKeep, Execution, Fingerprints, IdempotencyLayer, IdempotencyLayerBuilder,
+    InFlight, MissingKey, NoScope, OnAbandon, OnStoreError, Operation, Progress, REPLAYED, Respond,
+    ResponsePolicy, Writes,
 };
 use tower_layer::Layer;
 
@@ -51,7 +51,8 @@ pub use self::extract::{LazyTx, Out, Tx};
 
 type Change<T> = Box<dyn FnOnce(T) -> T + Send>;
 
-/// Routes whose POST and PATCH requests need an `Idempotency-Key`. See the [module](self) for an example.
+/// Routes whose POST and PATCH requests need an `Idempotency-Key`. PUT and DELETE requests may have one. See the
+/// [module](self) for an example.
 ///
 /// An error response rolls the handler's writes and messages back, and a multipart retry may have a new boundary.
 #[must_use = "routes do nothing until they are passed to `Service::api`"]
@@ -74,8 +75,8 @@ impl Api {
     /// Makes the routes of `router` idempotent. You must also call [`scope`](Self::scope) or
     /// [`unscoped`](Self::unscoped).
     ///
-    /// A replay skips the layers of `router`, so add authentication with [`layer`](Self::layer). Its fallback is
-    /// not served: unknown paths go to the router that the service serves.
+    /// A replay skips the layers of `router`, so authenticate in `scope` or with [`layer`](Self::layer). Its
+    /// fallback is not served: unknown paths go to the router that the service serves.
     pub fn new(router: Router) -> Self {
         Self {
             router,
@@ -87,7 +88,8 @@ impl Api {
     }
 
     /// Sets the function that names the authenticated caller, such as a tenant. A caller never gets another's
-    /// response. If the function returns `None`, a request that needs a key gets 401.
+    /// response. The function is called once for every request except OPTIONS, in every mode, and the request gets
+    /// 401 if it returns `None`. Put public routes into the router that the service serves.
     ///
     /// The name appears in logs, so it must not be a secret. [`IdempotencyLayerBuilder::scope`] is the async form.
     /// All APIs of a store share these names, unless each has a [`key_prefix`](IdempotencyLayerBuilder::key_prefix).

@@ -19,6 +19,9 @@ use crate::route::Route;
 use crate::tasks::Tasks;
 use crate::writes::Writes;
 
+/// Clients retry these methods, and a late retry would undo a newer change.
+static OPTIONAL_METHODS: [Method; 2] = [Method::PUT, Method::DELETE];
+
 type ScopeResolver = dyn Fn(&request::Parts) -> BoxFuture<'static, Result<String, NoScope>> + Send + Sync;
 
 /// How the scope of a request is determined.
@@ -51,7 +54,11 @@ pub(crate) struct Config {
     pub(crate) scope: ScopeRule,
     /// The calls on this builder that chose the scope, from the first call of `scope` on. Only the last has an effect.
     pub(crate) scope_calls: usize,
+    /// Whether the scope function also guards the requests that are not deduplicated.
+    pub(crate) authenticates: bool,
     pub(crate) methods: Vec<Method>,
+    /// The methods that need no key, but are deduplicated if they have one.
+    pub(crate) optional_methods: &'static [Method],
     pub(crate) fingerprint: Fingerprints,
     pub(crate) in_flight: InFlight,
     pub(crate) responses: ResponsePolicy,
@@ -94,7 +101,7 @@ impl IdempotencyLayerBuilder {
             outbox: None,
             clock: Arc::new(SystemClock),
             tasks: Tasks::default(),
-            retention: einmal::defaults::HTTP_RETENTION,
+            retention: einmal::Policy::default().rules().retention,
             lease: einmal::Policy::default().rules().lease,
             key_lifetime: einmal::Policy::default().key_lifetime(),
             only_process: false,
@@ -107,7 +114,9 @@ impl IdempotencyLayerBuilder {
             mode: ModeSwitch::default(),
             scope: ScopeRule::Unset,
             scope_calls: 0,
+            authenticates: false,
             methods: vec![Method::POST, Method::PATCH],
+            optional_methods: &OPTIONAL_METHODS,
             fingerprint: Fingerprints::default(),
             in_flight: InFlight::default(),
             responses: ResponsePolicy::default(),
@@ -133,6 +142,9 @@ impl IdempotencyLayerBuilder {
     /// other services. The scope appears in logs and must be the same on every attempt, so do not use a secret or a
     /// rotating token. It must be 1 to 255 bytes of UTF-8 without control characters; otherwise the request gets 400.
     ///
+    /// In an `Api` of `einmal-app`, the function guards every request except OPTIONS. A layer that you apply yourself
+    /// may cover public routes, so it calls the function only for the requests that it deduplicates.
+    ///
     /// [`build`](Self::build) fails if a later call of `scope` or `unscoped` would discard the function. To give other
     /// routes another scope, start from [`IdempotencyLayer::to_builder`].
     pub fn scope<F, Fut>(mut self, scope: F) -> Self
@@ -154,7 +166,7 @@ impl IdempotencyLayerBuilder {
     }
 
     /// Sets how long a response is replayed to duplicates. After that, a duplicate runs the handler again. At least
-    /// the lease and at most 10 years, default 24 h.
+    /// the lease and at most 10 years, default 8 days.
     ///
     /// The layer purges expired keys itself.
     pub const fn retention(mut self, retention: Duration) -> Self {
@@ -230,10 +242,13 @@ impl IdempotencyLayerBuilder {
         self
     }
 
-    /// Sets the methods that require a key. The default is POST and PATCH; PUT and DELETE can be added. Requests with
-    /// other methods pass through unchanged.
+    /// Sets the methods that require a key. Requests with other methods pass through unchanged.
+    ///
+    /// By default, POST and PATCH require a key. PUT and DELETE are then deduplicated if they have one, unless the
+    /// route is long-running or the body exceeds [`max_request_body`](Self::max_request_body).
     pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.0.methods = methods.into_iter().collect();
+        self.0.optional_methods = &[];
         self
     }
 
@@ -273,7 +288,7 @@ impl IdempotencyLayerBuilder {
     }
 
     /// Sets the maximum size of a request body in bytes, default 1 MiB. A larger request gets 413 before anything
-    /// runs. Each request body is fully buffered in memory.
+    /// runs, if its [method](Self::methods) requires a key. Each request body is fully buffered in memory.
     pub const fn max_request_body(mut self, bytes: usize) -> Self {
         self.0.max_request = bytes;
         self
@@ -336,6 +351,20 @@ impl IdempotencyLayerBuilder {
     #[doc(hidden)]
     pub fn add_outbox(mut self, outbox: Option<&Outbox>) -> Self {
         self.0.outbox = Outbox::merged(self.0.outbox.take(), outbox);
+        self
+    }
+
+    /// For `einmal-app`: lets the scope function guard every request except OPTIONS.
+    #[doc(hidden)]
+    pub const fn authenticating(mut self) -> Self {
+        self.0.authenticates = true;
+        self
+    }
+
+    /// For `einmal-app`: raises the retention to `min`.
+    #[doc(hidden)]
+    pub fn min_retention(mut self, min: Duration) -> Self {
+        self.0.retention = self.0.retention.max(min);
         self
     }
 

@@ -176,6 +176,7 @@ mod options;
 mod outbox;
 mod problem;
 mod recording;
+mod rejection;
 mod replay;
 mod request;
 mod response_policy;
@@ -190,7 +191,7 @@ mod timeout;
 pub mod webhook;
 mod writes;
 
-pub use accept::{Accept, Accepting, BODY_NOT_KEPT, Cancelled, Operations, Progress, Respond};
+pub use accept::{Accept, Accepting, Cancelled, Operations, Progress, Respond};
 pub use body::Body;
 pub use config::IdempotencyLayerBuilder;
 pub use fingerprint::Fingerprints;

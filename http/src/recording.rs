@@ -8,6 +8,7 @@ use http::{HeaderValue, Response, header, response};
 
 use crate::body::{self, Body, ReadResult, Timeout};
 use crate::problem;
+use crate::rejection::is_rejection;
 use crate::replay;
 use crate::route::Route;
 
@@ -20,8 +21,8 @@ pub(crate) struct RecordedResponse<R, E> {
 }
 
 impl Route {
-    /// Records a response if the response policy selects it. The body is buffered before the client gets any of it,
-    /// so that the response is stored even if the client never reads it.
+    /// Records a response if the response policy selects it, and it is no rejection. The body is buffered before the
+    /// client gets any of it, so that the response is stored even if the client never reads it.
     pub(crate) async fn record_by_policy<R, E>(
         &self,
         parts: response::Parts,
@@ -37,7 +38,11 @@ impl Route {
                 code: None,
             };
         }
-        self.record(parts, body).await
+        let mut recorded = self.record::<R, E>(parts, body).await;
+        if recorded.response.as_ref().is_ok_and(is_rejection) {
+            recorded.record = None;
+        }
+        recorded
     }
 
     /// Records a response regardless of the policy.
@@ -75,7 +80,7 @@ impl Route {
     }
 
     /// Returns the record for a response whose body is not stored. Headers are included only for long-running
-    /// operations, because their clients never see the original response.
+    /// operations, whose status document shows them.
     fn record_without_body(&self, parts: &response::Parts) -> Bytes {
         let with_headers = self.acceptor.as_ref().map(|_| replay::write(parts, &self.replay_headers, None));
         with_headers
@@ -89,6 +94,12 @@ impl Route {
         replay::write(&parts, &self.replay_headers, body.buffered())
     }
 
+    /// Returns whether the policy selects the 500 that is sent when a handler panics.
+    pub(crate) fn stores_panics(&self) -> bool {
+        let (parts, _) = problem::panicked().response::<()>(self.config.type_base.as_deref()).into_parts();
+        self.config.responses.stores(&parts)
+    }
+
     /// Buffers a response body within the size and time limits. A body that panics counts as broken.
     async fn read<R: http_body::Body<Data = Bytes>>(&self, body: R) -> ReadResult<R> {
         let timeout = Timeout::Total(self.config.response_time);
@@ -100,12 +111,9 @@ impl Route {
     /// 500, so the policy treats both alike.
     pub(crate) fn record_panic<R, E>(&self) -> RecordedResponse<R, E> {
         let problem = problem::panicked();
-        let (parts, body) = problem.response(self.config.type_base.as_deref()).into_parts();
-        let stores = self.config.responses.stores(&parts);
-        let record = stores.then(|| self.panic_record());
         RecordedResponse {
-            response: Ok(Response::from_parts(parts, body)),
-            record,
+            response: Ok(problem.response(self.config.type_base.as_deref())),
+            record: self.stores_panics().then(|| self.panic_record()),
             code: Some(problem.code()),
         }
     }

@@ -21,7 +21,7 @@ use crate::accept::accept;
 use crate::attempt::{AttemptResult, Call, run_attempt};
 use crate::body::{self, Body, ReadResult, Timeout};
 use crate::fingerprint;
-use crate::identify::identify;
+use crate::identify::{Caller, identify};
 use crate::names;
 use crate::operation::Operation;
 use crate::options::{InFlight, MissingKey};
@@ -34,6 +34,7 @@ pub(crate) async fn handle<S, B, R>(
     route: Arc<Route>,
     inner: S,
     request: Request<B>,
+    caller: Option<Caller>,
 ) -> Result<Response<Body<R>>, S::Error>
 where
     S: Service<Request<Body<B>>, Response = Response<R>> + Send + 'static,
@@ -54,7 +55,7 @@ where
         }
     };
     // 1. Identify the operation.
-    let key = match identify(&route, &parts).await {
+    let key = match identify(&route, &parts, caller).await {
         Ok(key) => key,
         Err(no_key) => {
             route.idempotent.saw_no_key();
@@ -72,10 +73,12 @@ where
     }
     // 2. Buffer the whole body before claiming, so that a truncated upload leaves no record.
     let max = route.config.max_request;
+    // An upload that would run without a key must not be refused for having one.
+    let is_key_optional = route.config.optional_methods.contains(&parts.method);
     let (bytes, trailers) =
         match body::read(body, max, &*route.config.clock, Timeout::for_request(mode)).await {
             ReadResult::Whole { bytes, trailers } => (bytes, trailers),
-            ReadResult::TooLong(body) if is_observing => {
+            ReadResult::TooLong(body) if is_observing || is_key_optional => {
                 return Box::pin(run_without_deduplication(&route, inner, parts, body)).await;
             }
             ReadResult::TooLong(_) => return Ok(route.refuse(&problem::body_too_long(max))),

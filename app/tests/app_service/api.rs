@@ -1,6 +1,8 @@
 //! Idempotent routes and long-running operations as parts of a service.
 
 mod caller;
+mod guard;
+mod rejections;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

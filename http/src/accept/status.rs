@@ -1,7 +1,8 @@
 //! Builds the responses that describe a long-running operation: the 202, the status document and the result.
 
+use einmal::claim::FailReason;
 use einmal::jobs::Status;
-use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, LOCATION, RETRY_AFTER, VARY};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, LOCATION, RETRY_AFTER, VARY};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
@@ -13,9 +14,6 @@ use crate::problem::{self, Problem};
 use crate::replay::{self, REPLAYED};
 use crate::route::Route;
 
-/// The header that marks the result of a long-running operation whose body was not stored, for example because it was
-/// too large. The result has its status and headers, but no body.
-pub const BODY_NOT_KEPT: HeaderName = HeaderName::from_static("idempotent-body-not-kept");
 const OPERATION_LOCATION: HeaderName = HeaderName::from_static("operation-location");
 
 impl Acceptor {
@@ -35,16 +33,12 @@ impl Acceptor {
         address: &str,
         status: &Status,
     ) -> Response<Body<R>> {
-        let mut response = match final_response(status) {
+        let mut response = match final_response::<R>(self.for_client(status)) {
             None => return self.accepted_response(address),
             // The boolean says whether the body was stored.
             Some(Ok((response, true))) => response,
-            Some(Ok((mut response, false))) => {
-                let headers = response.headers_mut();
-                // An empty body is neither JSON nor compressed.
-                drop((headers.remove(CONTENT_TYPE), headers.remove(CONTENT_ENCODING)));
-                headers.insert(BODY_NOT_KEPT, HeaderValue::from_static("true"));
-                response
+            Some(Ok((response, false))) => {
+                problem::not_stored(Some(response.status())).response(route.config.type_base.as_deref())
             }
             Some(Err(problem)) => problem.response(route.config.type_base.as_deref()),
         };
@@ -61,6 +55,7 @@ impl Acceptor {
         status: &Status,
         code_while_running: StatusCode,
     ) -> Response<Body<R>> {
+        let status = self.for_client(status);
         let fields = match final_response::<()>(status) {
             None => return self.running_response(code_while_running, address, running_status(status)),
             Some(Ok((response, is_complete))) => finished_status(&response, is_complete),
@@ -76,6 +71,14 @@ impl Acceptor {
             }
         };
         document(StatusCode::OK, address, fields)
+    }
+
+    /// Returns the status that the client sees. An operation that has used up its default retries may have had a part
+    /// of its effect. As `failed`, it would invite a second request under a new key.
+    fn for_client<'a>(&self, status: &'a Status) -> &'a Status {
+        static INTERRUPTED: Status = Status::Interrupted;
+        let is_exhausted = matches!(status, Status::Failed(failed) if failed.reason == FailReason::Attempts);
+        if is_exhausted && self.settings.has_default_retries() { &INTERRUPTED } else { status }
     }
 
     fn running_response<R>(
@@ -118,7 +121,7 @@ fn final_response<R>(status: &Status) -> Option<FinalResponse<R>> {
             StatusCode::GONE,
             "canceled",
             "The operation was canceled",
-            "the operation was not carried out",
+            "the operation was not completed; an attempt that failed earlier may be partially applied",
         ),
         _ => return None,
     }))

@@ -131,6 +131,7 @@ async fn abandoned_call_gets_500_after_the_lifetime_of_its_key_until_an_operator
                 Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(charge))))
             }
         });
+        let inline = inline.retention(Duration::from_hours(24));
         let service = inline.key_lifetime(Duration::from_hours(1)).build().unwrap().layer(pay);
         let send = || {
             let request = Request::post("/pay").header("idempotency-key", "k1");

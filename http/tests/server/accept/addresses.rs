@@ -63,7 +63,7 @@ async fn address_cannot_be_derived_from_the_key() {
 }
 
 #[tokio::test]
-async fn addresses_expire_one_day_after_the_operation_ends() {
+async fn addresses_expire_eight_days_after_the_operation_ends() {
     const DAY: Duration = Duration::from_secs(24 * 3600);
     let fixture = Fixture::new();
     let mut server =
@@ -78,7 +78,7 @@ async fn addresses_expire_one_day_after_the_operation_ends() {
     server.final_status(&accepted).await;
     server.stop.cancel();
     worker.await.unwrap();
-    fixture.clock.advance(DAY - SECOND);
+    fixture.clock.advance(8 * DAY - SECOND);
     assert_eq!(server.get(result).await.status, StatusCode::CREATED);
     fixture.clock.advance(SECOND);
     assert_eq!(server.get(result).await.code(), "operation-unknown");
@@ -87,7 +87,7 @@ async fn addresses_expire_one_day_after_the_operation_ends() {
 #[tokio::test]
 async fn client_polls_the_address_until_the_final_response() {
     let fixture = Fixture::new();
-    let server = fixture.with_worker(accept()).await;
+    let server = fixture.with_worker(accept().retries(1, einmal::Backoff::default())).await;
     let client = reqwest_middleware::ClientBuilder::new(reqwest::Client::new())
         .with(einmal_http::client::SameKey::default())
         .build();
