@@ -83,8 +83,8 @@ impl WebhookDestinationBuilder {
         self
     }
 
-    /// Sets which addresses may be connected to. The default is public addresses for customer endpoints, and any
-    /// address for a single URL.
+    /// Sets which addresses may be connected to. The default is public addresses over HTTPS for customer
+    /// endpoints, and any address for a single URL.
     pub fn guard(mut self, guard: AddressGuard) -> Self {
         self.guard = Some(guard);
         self

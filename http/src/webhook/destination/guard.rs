@@ -44,7 +44,7 @@ impl From<RefusedUrl> for InvalidSetting {
     }
 }
 
-/// Restricts webhooks to public IP addresses.
+/// Restricts webhooks to HTTPS and to public IP addresses, except in the networks that you [allow](Self::allow).
 ///
 /// The host is resolved once per connection, and only the resolved addresses are connected to. The connection is
 /// refused if any of them is loopback, private, link-local, carrier-grade NAT, unique-local, multicast, unspecified
@@ -55,7 +55,7 @@ impl From<RefusedUrl> for InvalidSetting {
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let guard = AddressGuard::default().https_only(true);
+/// let guard = AddressGuard::default();
 /// if let Err(reason) = guard.check("https://customer.example/hooks").await {
 ///     println!("This URL can't be used: {reason}");
 /// }
@@ -66,7 +66,8 @@ impl From<RefusedUrl> for InvalidSetting {
 #[must_use]
 pub struct AddressGuard {
     allowed: Vec<IpNet>,
-    https_only: bool,
+    /// `None` permits `http://` only in the `allowed` networks.
+    https_only: Option<bool>,
     /// `None` uses the system's resolver.
     resolver: Option<Arc<Resolver>>,
 }
@@ -78,7 +79,7 @@ impl AddressGuard {
         Self { allowed: all, ..Self::default() }
     }
 
-    /// Also allows a network, such as `10.1.0.0/16`, or a single address.
+    /// Also allows a network, such as `10.1.0.0/16`, or a single address. It may be reached over `http://` too.
     ///
     /// # Errors
     /// Fails if `network` is neither a network nor an address.
@@ -94,9 +95,10 @@ impl AddressGuard {
         Ok(self)
     }
 
-    /// Refuses URLs that begin with `http://`. They are allowed by default.
+    /// Sets whether URLs that begin with `http://` are refused. By default, they are refused outside the networks that
+    /// you [allow](Self::allow). `true` refuses them there too, and `false` lets webhooks cross the internet unencrypted.
     pub const fn https_only(mut self, https_only: bool) -> Self {
-        self.https_only = https_only;
+        self.https_only = Some(https_only);
         self
     }
 
@@ -129,9 +131,10 @@ impl AddressGuard {
     /// Checks the scheme, and the host if it is an IP address.
     pub(super) fn check_without_dns(&self, url: &Url) -> Result<(), RefusedUrl> {
         match url.host {
-            _ if self.https_only && !url.is_https => Err(RefusedUrl::NotHttps),
-            Host::Ipv4(address) => self.check_address(address.into()),
-            Host::Ipv6(address) => self.check_address(address.into()),
+            _ if self.https_only == Some(true) && !url.is_https => Err(RefusedUrl::NotHttps),
+            Host::Ipv4(address) => self.check_address(url, address.into()),
+            Host::Ipv6(address) => self.check_address(url, address.into()),
+            Host::Domain(_) if self.allowed.is_empty() => self.check_public_scheme(url),
             Host::Domain(_) => Ok(()),
         }
     }
@@ -151,11 +154,11 @@ impl AddressGuard {
         let found = found.ok().filter(|found| !found.is_empty()).ok_or(RefusedUrl::Unresolved)?;
         found
             .into_iter()
-            .map(|address| self.check_address(address).map(|()| address.to_canonical()))
+            .map(|address| self.check_address(url, address).map(|()| address.to_canonical()))
             .collect()
     }
 
-    fn check_address(&self, address: IpAddr) -> Result<(), RefusedUrl> {
+    fn check_address(&self, url: &Url, address: IpAddr) -> Result<(), RefusedUrl> {
         let address = address.to_canonical();
         if self.allowed.iter().any(|network| network.contains(&address)) {
             return Ok(());
@@ -164,7 +167,15 @@ impl AddressGuard {
             IpAddr::V4(address) => non_public_kind_v4(address),
             IpAddr::V6(address) => non_public_kind_v6(address),
         };
-        kind.map_or(Ok(()), |kind| Err(RefusedUrl::NotPublic(kind)))
+        match kind {
+            Some(kind) => Err(RefusedUrl::NotPublic(kind)),
+            None => self.check_public_scheme(url),
+        }
+    }
+
+    /// Checks the scheme of a URL whose host is outside the allowed networks.
+    fn check_public_scheme(&self, url: &Url) -> Result<(), RefusedUrl> {
+        if url.is_https || self.https_only == Some(false) { Ok(()) } else { Err(RefusedUrl::NotHttps) }
     }
 }
 

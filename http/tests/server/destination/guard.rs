@@ -57,7 +57,7 @@ async fn non_public_addresses_are_refused_in_every_notation() {
     ] {
         let expected = if kind.is_empty() { Ok(()) } else { Err(RefusedUrl::NotPublic(kind)) };
         for host in hosts.split(' ') {
-            assert_eq!(guard.check(&format!("http://{host}/hooks")).await, expected, "{host}");
+            assert_eq!(guard.check(&format!("https://{host}/hooks")).await, expected, "{host}");
         }
     }
     assert_eq!(lookups.load(Ordering::SeqCst), 0);
@@ -80,8 +80,41 @@ async fn every_resolved_address_must_be_public_or_allowed() {
     }
     assert_eq!(guard.check("http://10.1.0.1/").await, Err(RefusedUrl::NotHttps));
     assert_eq!(guard.allow("10.0.0.0/33").unwrap_err().field(), "allow");
-    let by_the_system = AddressGuard::default().check("http://localhost/").await;
+    let by_the_system = AddressGuard::default().check("https://localhost/").await;
     assert_eq!(by_the_system, Err(RefusedUrl::NotPublic("loopback")));
+}
+
+#[tokio::test]
+async fn plain_http_is_refused_outside_the_allowed_networks() {
+    let internal = || AddressGuard::default().allow("10.1.0.0/16").unwrap();
+    let refused = Err(RefusedUrl::NotHttps);
+    for (guard, addresses, expected) in [
+        (AddressGuard::default(), &["11.0.0.0"][..], refused),
+        (internal(), &["11.0.0.0"], refused),
+        (internal(), &["10.1.0.1", "11.0.0.0"], refused),
+        (internal(), &["10.1.0.1"], Ok(())),
+        (internal().https_only(true), &["10.1.0.1"], refused),
+        (AddressGuard::default().https_only(false), &["11.0.0.0"], Ok(())),
+        (AddressGuard::default().https_only(false), &["10.1.0.1"], Err(RefusedUrl::NotPublic("private"))),
+    ] {
+        let (guard, set_resolved, _) = with_fake_resolver(guard);
+        set_resolved(addresses);
+        for host in ["hooks.test", addresses[addresses.len() - 1]] {
+            assert_eq!(guard.check(&format!("http://{host}/")).await, expected, "{guard:?} {host}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn delivery_to_a_customer_over_plain_http_fails_before_its_host_is_resolved() {
+    let mock = Mock::new().await;
+    let (guard, set_resolved, lookups) = with_fake_resolver(AddressGuard::default());
+    set_resolved(&["127.0.0.1"]);
+    let registry = EndpointRegistry::new([("ann", format!("http://hooks.test:{}/", mock.address.port()))]);
+    let destination = builder_with_guard(&registry, guard).build().unwrap();
+    let refused = deliver(&destination, message_with("200").address("ann")).await.unwrap_err();
+    assert!(refused.blame() == ErrorClass::Failed && refused.to_string().contains("`https://`"), "{refused}");
+    assert_eq!((lookups.load(Ordering::SeqCst), mock.connections()), (0, 0));
 }
 
 #[tokio::test]
