@@ -42,6 +42,7 @@ impl Provider {
     /// senders are built.
     fn with_cloud_events_defaults(mut self) -> Self {
         (self.cloud_events, self.repeats_for, self.max_body) = (true, 7 * DAY, 10 << 20);
+        self.guesses_secret_headers = false;
         self
     }
 }

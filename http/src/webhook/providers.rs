@@ -115,6 +115,8 @@ pub struct Provider {
     /// Handshakes that use a method other than POST.
     pub(super) handshakes: Vec<(Method, Arc<Handshake>)>,
     secret_headers: Vec<&'static str>,
+    /// Whether it is unknown which headers authenticate the sender, so that their names must tell.
+    pub(super) guesses_secret_headers: bool,
     /// Query parameters that hold secrets, each in the form `name=`.
     secret_queries: Vec<String>,
     check: Check,
@@ -275,6 +277,7 @@ impl Provider {
             cloud_events: false,
             handshakes: Vec::new(),
             secret_headers: Vec::new(),
+            guesses_secret_headers: false,
             secret_queries: Vec::new(),
             check,
         }

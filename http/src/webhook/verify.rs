@@ -52,8 +52,7 @@ impl fmt::Debug for Webhook<'_> {
 ///         return Err(Refused::Unexpected("token"));
 ///     }
 ///     Ok(Verified::Event(webhook.id_at("/event/id")))
-/// })
-/// .secret_header("x-token");
+/// });
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

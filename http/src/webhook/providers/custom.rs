@@ -15,6 +15,9 @@ use crate::replay::CREDENTIALS;
 use crate::webhook::events::warn_if_batch_has_one_id;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
+/// A header of a custom provider is secret if its name contains one of these. A `HeaderName` is always in lower case.
+const SECRET_WORDS: [&str; 6] = ["token", "secret", "password", "api-key", "api_key", "apikey"];
+
 impl Provider {
     /// Creates a provider for a sender that has no preset.
     ///
@@ -31,7 +34,7 @@ impl Provider {
             check(webhook)
                 .inspect(|verified| warn_if_batch_has_one_id(&provider.name, verified, webhook.body))
         });
-        custom.with_generous_limits()
+        custom.with_custom_defaults()
     }
 
     /// Like [`custom`](Self::custom), but with an async check, which can fetch a key. For a tenant's secret, use
@@ -53,7 +56,6 @@ impl Provider {
     ///         Ok(Verified::Event(webhook.id_at("/id")))
     ///     })
     /// });
-    /// let provider = provider.secret_header("acme-token");
     /// # drop(provider);
     /// ```
     pub fn custom_async(
@@ -63,12 +65,13 @@ impl Provider {
         + Sync
         + 'static,
     ) -> Self {
-        Self::new(name, Check::AsyncCheck(Arc::new(CustomCheck(check)))).with_generous_limits()
+        Self::new(name, Check::AsyncCheck(Arc::new(CustomCheck(check)))).with_custom_defaults()
     }
 
-    /// Sets generous limits for an unknown sender: the message size of Pub/Sub and the redelivery period of Adyen.
-    fn with_generous_limits(self) -> Self {
-        Self { max_body: 10 << 20, ..self }.repeats_for(30 * DAY)
+    /// Sets the defaults for an unknown sender. Its limits are generous: the message size of Pub/Sub and the redelivery
+    /// period of Adyen.
+    fn with_custom_defaults(self) -> Self {
+        Self { max_body: 10 << 20, guesses_secret_headers: true, ..self }.repeats_for(30 * DAY)
     }
 
     /// Handles a handshake that the sender makes with a method other than POST, usually GET.
@@ -132,7 +135,8 @@ impl Provider {
     }
 
     /// Marks a header as secret, so that it is not passed to handlers or dead letters. `authorization` and `cookie`
-    /// are always secret.
+    /// are always secret. For a [custom](Self::custom) provider, so is a header whose name contains `token`, `secret`,
+    /// `password` or `api-key`, also when spelled `api_key` or `apikey`.
     #[must_use]
     pub fn secret_header(mut self, name: &'static str) -> Self {
         self.secret_headers.push(name);
@@ -150,7 +154,9 @@ impl Provider {
     /// Returns whether a header may be passed to handlers and dead letters.
     pub(in crate::webhook) fn may_forward(&self, name: &HeaderName, value: &HeaderValue) -> bool {
         let is_copied = |query: &String| memmem::find(value.as_bytes(), query.as_bytes()).is_some();
+        let looks_secret = || SECRET_WORDS.into_iter().any(|word| name.as_str().contains(word));
         !(CREDENTIALS.contains(name)
+            || (self.guesses_secret_headers && looks_secret())
             || self.secret_headers.iter().any(|secret| secret.eq_ignore_ascii_case(name.as_str()))
             || self.secret_queries.iter().any(is_copied))
     }

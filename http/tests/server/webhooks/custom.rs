@@ -24,7 +24,7 @@ async fn async_check_gives_503_when_unavailable_or_timed_out() {
             }
         })
     });
-    let receiver = RecordingReceiver::new(Ok(provider.secret_header("Token"))).await;
+    let receiver = RecordingReceiver::new(Ok(provider)).await;
     let hook = |token| TestWebhook::new(r#"{"id":1}"#).header("token", token);
     receiver.assert_refused(&hook("hus"), "signature").await;
     for reply in [
@@ -38,6 +38,17 @@ async fn async_check_gives_503_when_unavailable_or_timed_out() {
     let without_id = hook("hush").replacing("id", "nr").header("x-trace", "1");
     assert_eq!(receiver.dead_letter_headers(&without_id, &["token", "x-trace"]).await, ["x-trace"]);
     assert!(!Webhook::is_equal(b"", b""));
+}
+
+#[tokio::test]
+async fn headers_with_secret_names_are_dropped_only_for_a_custom_provider() {
+    let names =
+        ["x-gitlab-token", "X-Hook-Secret", "x-password", "x-api-key", "apikey", "x-pin", "x-signature"];
+    let without_id = names.iter().fold(TestWebhook::new("{}"), |hook, name| hook.header(name, "hush"));
+    let custom = RecordingReceiver::new(Ok(acme().secret_header("X-Pin"))).await;
+    assert_eq!(custom.dead_letter_headers(&without_id, &names).await, ["x-signature"]);
+    let preset = RecordingReceiver::new(Ok(Provider::cloud_events_from_anyone())).await;
+    assert_eq!(preset.dead_letter_headers(&without_id, &names).await, names);
 }
 
 #[tokio::test]
@@ -89,13 +100,12 @@ fn documented_provider(token: &'static [u8]) -> Provider {
             _ => Verified::Event(webhook.id_at("/id")),
         })
     });
-    acme.secret_header("acme-token")
-        .handshake(http::Method::GET, move |webhook| {
-            check(webhook)?;
-            Ok(Answer::text(webhook.query("challenge").unwrap_or_default()))
-        })
-        .received(Answer::empty(StatusCode::NO_CONTENT))
-        .repeats_for(Duration::from_secs(14 * 24 * 3600))
+    acme.handshake(http::Method::GET, move |webhook| {
+        check(webhook)?;
+        Ok(Answer::text(webhook.query("challenge").unwrap_or_default()))
+    })
+    .received(Answer::empty(StatusCode::NO_CONTENT))
+    .repeats_for(Duration::from_secs(14 * 24 * 3600))
 }
 
 #[tokio::test]
