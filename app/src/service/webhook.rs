@@ -24,7 +24,8 @@ impl<S: DedupStore + Clone> Service<S> {
     ///
     /// An event that fails or is rejected gets a 500, so that its sender retries it. For another response to a
     /// rejection, see [`on_reject`](WebhookReceiverBuilder::on_reject). For retries and dead letters in the store, use
-    /// [`accept_webhook`](Self::accept_webhook).
+    /// [`accept_webhook`](Self::accept_webhook). The service refuses to start if the sender, like GitHub, neither retries
+    /// nor reads the handler's result.
     ///
     /// The service's outbox is added to the receiver's own. Layers of your router do not apply to the receiver. Your
     /// router may have `path` too, for methods other than POST.

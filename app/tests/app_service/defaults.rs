@@ -65,7 +65,7 @@ async fn stripe_ids_outlast_manual_resends_unless_a_retention_is_set() {
         (stripe.clone(), Policy::default(), "31d"),
         (stripe.clone(), two_days, "2d"),
         (stripe.repeats_for(15 * 24 * HOUR), Policy::default(), "16d"),
-        (Provider::github(["secret"]).unwrap(), Policy::default(), "8d"),
+        (Provider::shopify(["secret"]).unwrap(), Policy::default(), "8d"),
     ] {
         let receiver = |name| WebhookReceiver::builder(provider.clone(), name).policy(policy);
         let log = logs(|service, _| {

@@ -20,6 +20,8 @@ const PLACEHOLDER: &str = "$SIG";
 pub(crate) async fn check(preset: &Preset, text: &[u8], edit: &Edit<'_>) {
     // Any time is accepted, so that only the signature can refuse a changed timestamp.
     let provider = (preset.provider)().unwrap().tolerance(Duration::MAX);
+    // Wait mode is refused for a sender that never retries.
+    let provider = provider.comes_back(true);
     let handler =
         |context: Context| std::future::ready(context.json::<Value>().map(drop) as Result<(), Failure>);
     let mut receiver =

@@ -156,7 +156,7 @@ impl Provider {
 
     /// Creates a provider for GitHub. The event ID consists of `x-github-hook-id` and `x-github-delivery`.
     ///
-    /// GitHub redelivers only on manual request, and keeps the ID when it does.
+    /// GitHub redelivers only on manual request, so it requires `accept` mode. A redelivery keeps its ID.
     /// [`Context::json`](einmal::Context::json) also reads its form-encoded payloads.
     ///
     /// GitHub signs neither these headers nor a timestamp, so anyone who captures a webhook can replay it as a new

@@ -68,16 +68,16 @@ use crate::tasks::Tasks;
 /// use einmal::{Context, Failure};
 /// use einmal_http::webhook::{Provider, WebhookReceiver};
 ///
-/// async fn start_build(event: Context) -> Result<(), Failure> {
-///     let push: serde_json::Value = event.json()?;
-///     println!("building {}", push["after"]);
+/// async fn on_event(context: Context) -> Result<(), Failure> {
+///     let event: serde_json::Value = context.json()?;
+///     println!("handling {}", event["type"]);
 ///     Ok(())
 /// }
 ///
 /// # let store = einmal::MemoryStore::default();
-/// let github = Provider::github([std::env::var("GITHUB_WEBHOOK_SECRET")?])?;
-/// let receiver = WebhookReceiver::builder(github, "builds").build(store, start_build)?;
-/// let app: Router = Router::new().route("/hooks/github", post_service(receiver));
+/// let stripe = Provider::stripe([std::env::var("STRIPE_WEBHOOK_SECRET")?])?;
+/// let receiver = WebhookReceiver::builder(stripe, "payments").build(store, on_event)?;
+/// let app: Router = Router::new().route("/hooks/stripe", post_service(receiver));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///

@@ -19,7 +19,7 @@ async fn nothing(_: Context) -> Result<(), Failure> {
 }
 
 fn provider() -> Provider {
-    Provider::github(["hush"]).unwrap()
+    Provider::shopify(["hush"]).unwrap()
 }
 
 #[test]

@@ -383,6 +383,30 @@ async fn sender_that_reads_the_response_gets_the_stored_result() {
 }
 
 #[tokio::test]
+async fn wait_mode_is_refused_for_a_sender_that_neither_retries_nor_reads_the_result() {
+    let twilio = || Provider::twilio(["hush"], "https://a.example/hook").unwrap();
+    let custom = || Provider::custom("acme", |_| Ok(Verified::Event(None)));
+    for (provider, is_refused) in [
+        (Provider::github(["hush"]).unwrap(), true),
+        (twilio().not_reading(), true),
+        (custom().comes_back(false), true),
+        (twilio(), false),
+        (twilio().not_reading().comes_back(true), false),
+        (Provider::slack(["hush"]).unwrap().not_reading(), false),
+        (custom(), false),
+    ] {
+        let builder = || WebhookReceiver::builder(provider.clone(), "events");
+        let handler = |_: Context| async { Ok::<_, Failure>(()) };
+        let error = builder().build(einmal::MemoryStore::default(), handler).err();
+        assert_eq!(error.is_some(), is_refused, "{provider:?}");
+        if let Some(error) = error {
+            assert!(error.to_string().contains("`Service::accept_webhook`"), "{error}");
+            assert!(builder().build_accepting(einmal::MemoryStore::default(), handler).is_ok());
+        }
+    }
+}
+
+#[tokio::test]
 async fn challenge_is_echoed_without_a_claim() {
     let fixture =
         Fixture::new(Provider::custom("acme", |_| Ok(Verified::Challenge("3eZbrw1a".to_owned())))).await;

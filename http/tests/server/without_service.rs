@@ -32,7 +32,7 @@ async fn nothing(_: Context) -> Result<(), Failure> {
 #[tokio::test]
 async fn receivers_have_the_retention_and_retries_of_a_service_but_their_own_drain_period() {
     for (provider, retention) in
-        [(Provider::github(["hush"]), "retention=8d"), (Provider::stripe(["hush"]), "retention=31d")]
+        [(Provider::shopify(["hush"]), "retention=8d"), (Provider::stripe(["hush"]), "retention=31d")]
     {
         let provider = provider.unwrap();
         let builder = || WebhookReceiver::builder(provider.clone(), "events");

@@ -98,7 +98,8 @@ impl Provider {
         self
     }
 
-    /// Sets whether the sender retries a webhook after a 503. The default is `true`.
+    /// Sets whether the sender retries a webhook after a 503. The default is `true`. A sender that neither retries nor
+    /// [reads](Self::reading) the handler's result requires `accept` mode.
     #[doc(alias = "retries")]
     #[must_use]
     pub const fn comes_back(mut self, comes_back: bool) -> Self {
@@ -159,6 +160,11 @@ impl Provider {
             || (self.guesses_secret_headers && looks_secret())
             || self.secret_headers.iter().any(|secret| secret.eq_ignore_ascii_case(name.as_str()))
             || self.secret_queries.iter().any(is_copied))
+    }
+
+    /// Returns whether `wait` mode would lose an event whose handler fails, and gain nothing in return.
+    pub(in crate::webhook) const fn needs_accept_mode(&self) -> bool {
+        !self.comes_back && self.result_content_type.is_none()
     }
 
     /// Refuses a setting for IDs that has no effect. A tenant's provider is not checked, because it is built for each

@@ -275,7 +275,8 @@ impl WebhookReceiverBuilder {
     /// Builds a receiver in `wait` mode, which runs `handler` while the sender waits and stores outcomes in `store`.
     ///
     /// # Errors
-    /// Fails if a setting is out of range or not supported by the store.
+    /// Fails if a setting is out of range or not supported by the store. It also fails if the sender, like GitHub,
+    /// neither [retries](Provider::comes_back) nor [reads](Provider::reading) the handler's result.
     pub fn build<S: DedupStore, H: Handler>(
         self,
         store: S,
@@ -307,8 +308,8 @@ impl WebhookReceiverBuilder {
     /// store](einmal::jobs::Jobs::dead_letters).
     ///
     /// # Errors
-    /// Fails in the same cases as [`build`](Self::build), and if the store has no queue or the sender reads the
-    /// handler's result.
+    /// Fails if a setting is out of range or not supported by the store, if the store has no queue, or if the sender
+    /// reads the handler's result.
     pub fn build_accepting<S: DedupStore, H: Handler>(
         self,
         store: S,
@@ -393,6 +394,11 @@ impl WebhookReceiverBuilder {
         }
         let max_result = store.capabilities().max_value;
         let scope = self.scope()?;
+        if self.provider.needs_accept_mode() {
+            let problem = "never retries, so wait mode would lose an event whenever the handler fails: use \
+                `Service::accept_webhook` or `build_accepting`, which keeps the stored IDs";
+            return Err(InvalidSetting::new("provider", problem));
+        }
         let policy = self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result));
         let settings = Settings::new(scope.clone())
             .inbox_mode(InboxMode::ClaimFirst)

@@ -204,6 +204,16 @@ impl Sender {
                  call `not_reading`"
             );
         }
+        // A tenant's provider is unknown at the start, and refusing its request now would lose the event for certain.
+        if sender.provider.needs_accept_mode()
+            && !endpoint.accepts()
+            && refusals::is_warning_due(endpoint, "waiting")
+        {
+            tracing::warn!(
+                endpoint = %endpoint.position,
+                "a tenant's sender never retries, so wait mode loses its event whenever the handler fails: use accept mode"
+            );
+        }
         Ok(Ok(sender))
     }
 

@@ -31,7 +31,8 @@ fn request(headers: &[(&str, &str)], body: &str) -> Request<Full<Bytes>> {
 
 /// Returns whether `provider` accepts the body `{}` with these headers, regardless of the signature's age.
 async fn is_accepted(provider: Result<Provider, einmal::InvalidSetting>, headers: &[(&str, &str)]) -> bool {
-    let fixture = Fixture::new(provider.unwrap().tolerance(Duration::MAX)).await;
+    // The fixture uses wait mode, which is refused for GitHub.
+    let fixture = Fixture::new(provider.unwrap().tolerance(Duration::MAX).comes_back(true)).await;
     fixture.work.release(1);
     fetch(fixture.server, request(headers, "{}")).await.status == StatusCode::OK
 }
@@ -128,7 +129,7 @@ async fn github_forms_and_25_mb_bodies_are_accepted() {
         assert_eq!(context.json::<serde_json::Value>()?["zen"], "a b");
         Ok::<(), Failure>(())
     };
-    let receiver = WebhookReceiver::builder(Provider::github(["hush"]).unwrap(), "code");
+    let receiver = WebhookReceiver::builder(Provider::github(["hush"]).unwrap().comes_back(true), "code");
     let receiver = receiver.build(einmal::MemoryStore::default(), handler).unwrap();
     let server = serve(Router::new().route_service("/hook", receiver)).await;
     let long = format!(r#"{{"zen":"a b","more":"{}"}}"#, "x".repeat(25_000_000));

@@ -190,8 +190,8 @@ async fn discord_interaction_gets_the_handler_result() {
     receiver.assert_refused(&ping.replacing("\"5\"", "\"4\""), "signature").await;
     assert_eq!(receiver.handshake(&ping).await.body, r#"{"type":1}"#);
     assert_eq!(receiver.assert_accepted(&command, 1).await.body, "result");
-    let ignores_result =
-        RecordingReceiver::new(Provider::discord_interactions([DISCORD]).map(Provider::not_reading)).await;
+    let provider = Provider::discord_interactions([DISCORD]).map(|it| it.not_reading().comes_back(true));
+    let ignores_result = RecordingReceiver::new(provider).await;
     assert_eq!(ignores_result.assert_accepted(&command, 1).await.body, "");
 }
 

@@ -412,3 +412,15 @@ async fn error_of_a_repeated_lookup_is_logged_once_a_minute_although_the_sender_
         endpoint.clock.advance(Duration::from_secs(60));
     }
 }
+
+#[tokio::test]
+async fn wait_mode_warns_of_a_tenant_that_never_retries_and_handles_its_events() {
+    for (tenant, accepts, warnings) in [("a", false, 1), ("a", true, 0), ("cloud", false, 0)] {
+        let (logs, _guard) = capture_warnings();
+        let endpoint = Endpoint::new(tenants(), accepts);
+        for id in ["1", "2"] {
+            assert_eq!(endpoint.post(tenant, id, "{}").await, 200);
+        }
+        assert_eq!((endpoint.runs().await.len(), logs.count(&["never retries"])), (2, warnings), "{tenant}");
+    }
+}

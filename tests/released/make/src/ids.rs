@@ -38,7 +38,9 @@ pub async fn compute() -> Result<String> {
     }
     for (name, provider, at, uri, headers, body) in webhooks()? {
         let store = RecordingStore::new(MemoryStore::default());
-        let builder = WebhookReceiver::builder(provider, "orders").clock(Arc::new(FixedClock(at)));
+        // Wait mode is refused for a sender that never retries.
+        let builder =
+            WebhookReceiver::builder(provider.comes_back(true), "orders").clock(Arc::new(FixedClock(at)));
         let receiver = builder.fingerprint(FingerprintPolicy::RawPayload).build(store.clone(), no_op)?;
         let request =
             headers.iter().fold(Request::post(uri), |request, (name, value)| request.header(*name, *value));
