@@ -49,6 +49,9 @@ use crate::timeout::with_timeout;
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
+/// How long Svix and Paddle allow a manual resend. No other preset's sender repeats an event later.
+pub(super) const LONGEST_RESEND: Duration = Duration::from_secs(90 * 24 * 3600);
+
 /// The timeout for an async check. Few senders wait longer, and any unauthenticated request can start a check.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -92,7 +95,7 @@ pub struct Provider {
     tolerance: Duration,
     /// The acknowledgement that stops the sender from redelivering.
     pub(crate) received: Answer,
-    /// How long the sender keeps redelivering an event.
+    /// How long the sender can deliver an event again, by itself or on request.
     pub(crate) repeats_for: Duration,
     /// Whether the sender redelivers after a 503.
     pub(crate) comes_back: bool,
@@ -233,6 +236,8 @@ impl Provider {
     /// Creates a provider for Paddle Billing. The event ID is the body's `event_id`, which a manual replay keeps. As
     /// in Paddle's own libraries, a signature may be at most 5 s old: see [`tolerance`](Provider::tolerance).
     ///
+    /// IDs are retained for 91 days by default, because Paddle allows a replay for 90.
+    ///
     /// # Errors
     /// Fails if there is no secret, or a secret is empty.
     pub fn paddle<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
@@ -246,7 +251,7 @@ impl Provider {
             )?;
             Ok(Verified::Event(webhook.id_at("/event_id")))
         })?;
-        Ok(paddle.tolerance(Duration::from_secs(5)))
+        Ok(paddle.tolerance(Duration::from_secs(5)).repeats_for(LONGEST_RESEND))
     }
 
     fn with_check(

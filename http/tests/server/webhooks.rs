@@ -114,6 +114,17 @@ async fn redelivered_event_is_handled_once() {
 }
 
 #[tokio::test]
+async fn resend_from_svix_is_a_duplicate_for_90_days() {
+    let fixture = Fixture::new(Provider::svix([SECRET]).unwrap()).await;
+    fixture.work.release(10);
+    for (days, effects) in [(0, 1), (10, 1), (80, 1), (2, 2)] {
+        fixture.clock.advance(Duration::from_secs(days * 24 * 3600));
+        assert_eq!(fetch(fixture.server, fixture.signed("msg_1", "paid")).await.status, StatusCode::OK);
+        assert_eq!(fixture.work.effects(), effects, "{days} days later");
+    }
+}
+
+#[tokio::test]
 async fn refusals_are_counted_by_reason_and_logged_once_a_minute() {
     let recorder = DebuggingRecorder::new();
     let _recording = metrics::set_default_local_recorder(&recorder);

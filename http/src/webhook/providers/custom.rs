@@ -107,9 +107,9 @@ impl Provider {
         self
     }
 
-    /// Sets the sender's retry window: how long it keeps redelivering an event. The default for a custom provider is
-    /// 30 days. Unless the receiver's [policy](crate::webhook::WebhookReceiverBuilder::policy) sets a retention, the
-    /// retention is one day longer than this window, and at least 8 days.
+    /// Sets the sender's retry window: how long it can deliver an event again, including manual resends. The default
+    /// for a custom provider is 30 days. Unless the receiver's [policy](crate::webhook::WebhookReceiverBuilder::policy)
+    /// sets a retention, the retention is one day longer than this window, and at least 8 days.
     #[doc(alias = "retry_window")]
     #[must_use]
     pub const fn repeats_for(mut self, time: Duration) -> Self {

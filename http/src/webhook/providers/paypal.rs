@@ -35,7 +35,7 @@ impl Provider {
         let id = |text: &str| is_plain_name(&text.replace('_', "-")).then(|| text.to_owned());
         let webhook_ids = decode_all("webhook_ids", webhook_ids, problem, id)?;
         let paypal = PayPal { webhook_ids, certificates: KeyCache::new(fetch, Certificate::read) };
-        Ok(Self::new("paypal", Check::AsyncCheck(Arc::new(paypal))).repeats_for(3 * DAY).tolerance(4 * DAY))
+        Ok(Self::new("paypal", Check::AsyncCheck(Arc::new(paypal))).repeats_for(30 * DAY).tolerance(4 * DAY))
     }
 }
 

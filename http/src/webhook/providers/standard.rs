@@ -3,7 +3,7 @@
 use einmal::InvalidSetting;
 use einmal::connect::unquoted;
 
-use super::{HOUR, MAX_SIGNATURES, Provider};
+use super::{HOUR, LONGEST_RESEND, MAX_SIGNATURES, Provider};
 use crate::webhook::verify::{Keys, Refused, Verified, Webhook, decode_base64};
 
 impl Provider {
@@ -26,13 +26,17 @@ impl Provider {
     /// Creates a provider for Svix. It is like Standard Webhooks, but uses `svix-…` headers, or `webhook-…` headers
     /// for white-labelled senders.
     ///
+    /// IDs are retained for 91 days by default, because Svix allows a manual resend for 90.
+    ///
     /// # Errors
     /// Fails in the same cases as [`standard_webhooks`](Provider::standard_webhooks).
     pub fn svix<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
-        Self::standard("svix", secrets, |webhook| match webhook.headers.contains_key("svix-id") {
-            true => ["svix-id", "svix-timestamp", "svix-signature"],
-            false => ["webhook-id", "webhook-timestamp", "webhook-signature"],
-        })
+        let svix =
+            Self::standard("svix", secrets, |webhook| match webhook.headers.contains_key("svix-id") {
+                true => ["svix-id", "svix-timestamp", "svix-signature"],
+                false => ["webhook-id", "webhook-timestamp", "webhook-signature"],
+            })?;
+        Ok(svix.repeats_for(LONGEST_RESEND))
     }
 
     fn standard<T: AsRef<str>>(

@@ -21,7 +21,7 @@ use super::{
 use crate::problem::Problem;
 use crate::timeout::with_timeout;
 use crate::webhook::providers::ids::qualified;
-use crate::webhook::providers::{CHECK_TIMEOUT, Provider};
+use crate::webhook::providers::{CHECK_TIMEOUT, LONGEST_RESEND, Provider};
 use crate::webhook::verify::{Refused, Webhook};
 
 /// The header in which a handler finds the verified tenant of a receiver [per tenant](WebhookReceiver::per_tenant).
@@ -70,7 +70,7 @@ impl WebhookReceiver {
     /// The scope is `webhook:tenants/<endpoint>`, and event IDs and ordering keys start with `<tenant>/`. The name is
     /// therefore stored and logged, and the lookup should accept only one spelling of it.
     ///
-    /// The receiver's limits can't follow a provider that it does not know yet. By default, the retention is 31 days,
+    /// The receiver's limits can't follow a provider that it does not know yet. By default, the retention is 91 days,
     /// [`max_body`](WebhookReceiverBuilder::max_body) is 10 MiB, and the [queue](WebhookReceiverBuilder::bound) has no
     /// reserve for senders that never retry.
     #[doc(alias = "multi_tenant")]
@@ -113,8 +113,8 @@ impl fmt::Debug for Tenants {
 impl Tenants {
     fn into_builder(self, endpoint: String) -> WebhookReceiverBuilder {
         // This provider supplies only the scope and the limits.
-        let mut builder =
-            WebhookReceiver::builder(Provider::custom("tenants", |_| Err(Refused::Signature)), endpoint);
+        let provider = Provider::custom("tenants", |_| Err(Refused::Signature)).repeats_for(LONGEST_RESEND);
+        let mut builder = WebhookReceiver::builder(provider, endpoint);
         builder.tenants = Some(Arc::new(self));
         builder
     }

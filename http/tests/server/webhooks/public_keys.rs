@@ -286,3 +286,9 @@ fn invalid_setting_names_its_field() {
         assert_eq!(provider.unwrap_err().field(), field);
     }
 }
+
+#[test]
+fn paypal_ids_outlast_its_manual_resends() {
+    let shown = format!("{:?}", Provider::paypal(["WEBHOOK_ID"], Host::default()).unwrap());
+    assert!(shown.contains(&format!("repeats_for: {}s", 30 * 24 * 3600)), "{shown}");
+}

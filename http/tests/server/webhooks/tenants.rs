@@ -424,3 +424,13 @@ async fn wait_mode_warns_of_a_tenant_that_never_retries_and_handles_its_events()
         assert_eq!((endpoint.runs().await.len(), logs.count(&["never retries"])), (2, warnings), "{tenant}");
     }
 }
+
+#[tokio::test]
+async fn ids_of_tenants_outlast_the_resends_of_every_preset() {
+    let endpoint = Endpoint::new(tenants(), false);
+    for _ in 0..2 {
+        assert_eq!(endpoint.post("cloud", "1", "{}").await, 200);
+        endpoint.clock.advance(Duration::from_secs(90 * 24 * 3600));
+    }
+    assert_eq!(endpoint.runs.lines().len(), 1);
+}
