@@ -313,6 +313,9 @@ impl Settings {
     ///
     /// Use it when there is no dead-letter queue and the sender keeps retrying, as with webhooks. Without it, a
     /// rejected message would never reach the handler again, even after the handler was fixed.
+    ///
+    /// For the same reason, if there is no dead-letter queue, different content is a conflict only once its ID has an
+    /// outcome.
     pub const fn retry_rejected(mut self) -> Self {
         self.retry_rejected = true;
         self

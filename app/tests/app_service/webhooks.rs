@@ -266,7 +266,11 @@ async fn id_from_fields_is_that_of_a_consumer_in_both_modes_and_for_tenants() {
             "" => ["42/a%2Fb", "42/shipped"],
             _ => ["ada/42%2Fa%252Fb", "ada/42%2Fshipped"],
         };
-        assert_eq!((ids, dead_letters.published().len()), (expected.map(String::from).into(), 1));
+        assert_eq!(ids, expected);
+        // The second event has the ID of the first, with other content.
+        let reasons: Vec<_> =
+            dead_letters.published().iter().map(|dead_letter| dead_letter.reason.code()).collect();
+        assert_eq!(reasons, ["conflict", "bad_id"]);
     }
 }
 

@@ -22,6 +22,7 @@ use super::{Flow, IsolationPermit, Lease, Message, Order, modes};
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Stage, Token};
 use crate::error::StoreError;
 use crate::message::delivery::Position;
+use crate::message::fingerprint::Fingerprint;
 use crate::message::format::celery;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identity;
@@ -67,6 +68,14 @@ impl<'a> Subject<'a> {
         match self {
             Self::Message(message) => message.identity(),
             Self::Work(identity) => Some(identity),
+        }
+    }
+
+    /// Returns the fingerprint for its claim and its steps.
+    fn fingerprint(self) -> Option<Fingerprint> {
+        match self {
+            Self::Message(message) => message.fingerprint(),
+            Self::Work(identity) => identity.fingerprint,
         }
     }
 
@@ -246,12 +255,12 @@ fn build_requests(
 ) -> Vec<ClaimRequest> {
     let mut requests = Vec::with_capacity(subjects.len());
     for (index, subject) in subjects.iter().enumerate() {
-        let Some(Identity { key, fingerprint, .. }) = subject.identity() else { continue };
+        let Some(Identity { key, .. }) = subject.identity() else { continue };
         let rules = plan::request_rules(flow, subject.queued().map(Arc::as_ref));
         requests.push(ClaimRequest {
             key: key.clone(),
             token: Token::random(),
-            fingerprint: subject.message().map_or(*fingerprint, Message::fingerprint),
+            fingerprint: subject.fingerprint(),
             rules,
             started: index < started_count,
             group: order.group(),
@@ -350,7 +359,7 @@ fn new_lease(
     let queued = subject.queued().cloned();
     let mut lease = Lease::new(&flow.leases, claim, position, queued, provisional, mode, sent_at);
     lease.precedes_handover = subject.message().is_some_and(|message| message.precedes_handover(flow));
-    lease.enable_steps(subject.identity().and_then(|identity| identity.fingerprint));
+    lease.enable_steps(subject.fingerprint());
     lease
 }
 

@@ -118,7 +118,7 @@ impl Message {
         self.adopted_fingerprint.get().map(|adopted| **adopted).or(self.identity()?.fingerprint)
     }
 
-    /// Replaces the fingerprint with that of a record which only the store takes for different content.
+    /// Replaces the fingerprint with that of the message's record, so that the store sees no conflict.
     pub(super) fn adopt_fingerprint(&self, stored: Fingerprint) {
         self.adopted_fingerprint.get_or_init(|| Box::new(stored));
     }

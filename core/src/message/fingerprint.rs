@@ -360,6 +360,15 @@ pub enum FingerprintPolicy {
     Message,
     /// The bytes that a user-defined function returns. See [`FingerprintPolicy::custom`].
     Custom(CustomFingerprint),
+    /// For `einmal-http`, whose tenants share a scope but not a sender: the policy that a header selects. A header is
+    /// stored with its message, so a redrive selects the same policy. Without a match, nothing is compared.
+    #[doc(hidden)]
+    ByHeader {
+        /// The header's name.
+        name: &'static str,
+        /// Each value of the header, with its policy.
+        policies: Vec<(&'static str, FingerprintPolicy)>,
+    },
 }
 
 type ContentFn = Box<dyn Fn(&Delivery) -> Option<Vec<u8>> + Send + Sync>;
@@ -449,6 +458,13 @@ impl FingerprintPolicy {
         implied.filter(|_| !["message-id", "Nats-Msg-Id"].into_iter().any(is_in_header))
     }
 
+    /// Returns the policy that [`ByHeader`](Self::ByHeader) selects for `delivery`.
+    fn selected_by(&self, delivery: &Delivery) -> Option<&Self> {
+        let Self::ByHeader { name, policies } = self else { return None };
+        let value: &[u8] = delivery.header(name).flatten().last()?;
+        policies.iter().find(|(known, _)| known.as_bytes() == value).map(|(_, policy)| policy)
+    }
+
     fn of_payload(&self, delivery: &Delivery) -> Option<Fingerprint> {
         let payload = delivery.payload().map(AsRef::as_ref);
         match self {
@@ -457,6 +473,7 @@ impl FingerprintPolicy {
                 Some(Fingerprint::from_json(|canonicalizer| self.json_fingerprint(delivery, canonicalizer)))
             }
             Self::Unchecked => None,
+            Self::ByHeader { .. } => self.selected_by(delivery)?.of_payload(delivery),
             Self::Message => Fingerprint::for_envelope(delivery).or_else(|| Some(Fingerprint::raw(payload))),
             Self::Custom(CustomFingerprint { version, content }) => {
                 let extracted = caught_at(delivery.position(), || (content.0)(delivery)).flatten();

@@ -3,6 +3,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use subtle::ConstantTimeEq;
 
+use super::comparison::Comparison;
 use super::providers::{DAY, Provider};
 use super::response::Answer;
 use super::verify::{Refused, Verified, Webhook};
@@ -42,6 +43,7 @@ impl Provider {
     /// senders are built.
     fn with_cloud_events_defaults(mut self) -> Self {
         (self.cloud_events, self.repeats_for, self.max_body) = (true, 7 * DAY, 10 << 20);
+        self.comparison = Some(Comparison::CloudEvent);
         self.guesses_secret_headers = false;
         self
     }

@@ -98,7 +98,7 @@ pub(super) fn warn_if_batch_has_one_id(provider: &str, verified: &Verified, body
         tracing::warn!(
             provider,
             "a webhook contains several events but has the ID of only one. If that event is redelivered with new ones, they are \
-             never handled. Make the provider return `Webhook::events`"
+             a conflict and do not run. Make the provider return `Webhook::events`"
         );
     }
 }

@@ -4,6 +4,7 @@
 //! `WebhookDestination` sends signed webhooks for a relay.
 
 mod cloud_events;
+mod comparison;
 #[cfg(feature = "webhook-destination")]
 mod destination;
 mod events;

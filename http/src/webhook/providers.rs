@@ -42,6 +42,7 @@ use einmal::{Clock, InvalidSetting, MissingIdPolicy};
 use http::{Method, StatusCode};
 
 use self::ids::hash;
+use super::comparison::Comparison;
 use super::response::Answer;
 use super::verify::{Keys, Refused, Verified, Webhook, decode_base64, decode_hex};
 use crate::timeout::with_timeout;
@@ -100,6 +101,8 @@ pub struct Provider {
     /// Whether the sender redelivers after a 503.
     pub(crate) comes_back: bool,
     pub(crate) max_body: usize,
+    /// `None` if a known ID is a duplicate whatever its content.
+    pub(super) comparison: Option<Comparison>,
     body_as_id: bool,
     /// JSON pointers to the fields that replace the ID from `check`.
     pub(super) id_fields: Option<Vec<String>>,
@@ -270,6 +273,7 @@ impl Provider {
             repeats_for: 3 * DAY,
             comes_back: true,
             max_body: 1 << 20,
+            comparison: None,
             body_as_id: false,
             id_fields: None,
             missing_id: MissingIdPolicy::DeadLetter,

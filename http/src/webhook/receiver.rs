@@ -84,8 +84,8 @@ use crate::tasks::Tasks;
 /// | situation | response |
 /// |---|---|
 /// | the event is done, now or earlier | 200 or the provider's [acknowledgement](Provider::received); the stored result if the sender [reads](Provider::reading) it |
-/// | the event failed permanently or is invalid, and its dead letter is published | the acknowledgement |
-/// | the event is invalid or has used up its attempts, and there is no dead-letter queue | 400 or 422, with the cause |
+/// | the event failed permanently, is invalid or conflicts, and its dead letter is published | the acknowledgement |
+/// | the event is invalid, conflicts with a completed one or has used up its attempts, and there is no dead-letter queue | 400 or 422, with the cause |
 /// | another delivery of the event is in progress | 503 with `retry-after`; never 200, because that delivery can still fail |
 /// | the handler failed | 500; the next delivery runs the handler again |
 /// | the handler rejected the event, and [`on_reject`](WebhookReceiverBuilder::on_reject) is set | the response of that function |

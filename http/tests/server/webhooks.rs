@@ -3,6 +3,7 @@
 
 mod accept;
 mod compatibility;
+mod conflicts;
 mod custom;
 #[cfg(feature = "webhook-fetch")]
 mod fetcher;
@@ -359,7 +360,7 @@ async fn store_outage_gives_503_and_the_redelivery_is_handled() {
 }
 
 #[tokio::test]
-async fn different_content_under_one_id_conflicts_only_with_a_fingerprint() {
+async fn reformatted_json_under_one_id_conflicts_only_if_bytes_are_compared() {
     let lenient = Fixture::new(standard()).await;
     let strict =
         Fixture::with(standard(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;

@@ -114,6 +114,11 @@ impl Publisher {
         self.failed_attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns whether a dead letter of `message` has anywhere to go.
+    pub(in crate::flow) fn has_route(&self, message: &Message) -> bool {
+        !matches!(self.routes.select(message.queued()), Route::Nowhere)
+    }
+
     pub(crate) fn take_latest_error(&self) -> Option<String> {
         self.failed_attempts().latest.take()
     }

@@ -45,6 +45,9 @@ impl FingerprintPolicy {
         let event = delivery.event()?;
         let leave_out = match self {
             Self::Unchecked | Self::Custom(_) => return None,
+            Self::ByHeader { .. } => {
+                return self.selected_by(delivery)?.for_content(delivery, payload_id, content);
+            }
             Self::CanonicalJson { leave_out } => leave_out.as_slice(),
             Self::RawPayload | Self::CloudEvent | Self::Message => &[],
         };

@@ -12,6 +12,7 @@ use memchr::memmem;
 use super::ids::is_pointer;
 use super::{AsyncCheck, Check, DAY, Provider};
 use crate::replay::CREDENTIALS;
+use crate::webhook::comparison::Comparison;
 use crate::webhook::events::warn_if_batch_has_one_id;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
@@ -71,7 +72,8 @@ impl Provider {
     /// Sets the defaults for an unknown sender. Its limits are generous: the message size of Pub/Sub and the redelivery
     /// period of Adyen.
     fn with_custom_defaults(self) -> Self {
-        Self { max_body: 10 << 20, guesses_secret_headers: true, ..self }.repeats_for(30 * DAY)
+        Self { max_body: 10 << 20, comparison: Some(Comparison::Json), guesses_secret_headers: true, ..self }
+            .repeats_for(30 * DAY)
     }
 
     /// Handles a handshake that the sender makes with a method other than POST, usually GET.

@@ -8,6 +8,7 @@ use serde_json::json;
 use super::token::{TOKEN_PARAMETER, Tokens};
 use super::{DAY, Provider, ids};
 use crate::webhook::cloud_events::{REQUEST_ORIGIN, handshake};
+use crate::webhook::comparison::Comparison;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
 
 impl Provider {
@@ -33,7 +34,8 @@ impl Provider {
             handshake(webhook.headers, StatusCode::OK).ok_or(Refused::Header(REQUEST_ORIGIN))
         });
         // An event can be 1 MB, and Event Grid does not redeliver after a 413.
-        Ok(Self { max_body: 2 << 20, ..grid }.repeats_for(DAY).secret_query(TOKEN_PARAMETER))
+        let grid = Self { max_body: 2 << 20, comparison: Some(Comparison::Json), ..grid };
+        Ok(grid.repeats_for(DAY).secret_query(TOKEN_PARAMETER))
     }
 }
 

@@ -4,6 +4,7 @@ use einmal::InvalidSetting;
 use einmal::connect::unquoted;
 
 use super::{HOUR, LONGEST_RESEND, MAX_SIGNATURES, Provider};
+use crate::webhook::comparison::Comparison;
 use crate::webhook::verify::{Keys, Refused, Verified, Webhook, decode_base64};
 
 impl Provider {
@@ -73,6 +74,7 @@ impl Provider {
             }
         };
         let mut provider = Self::with_check(name, check);
+        provider.comparison = Some(Comparison::Json);
         for secret in secrets {
             let problem = "must be `whsec_` or `whpk_` followed by base64, or text without these prefixes";
             add_keys(&mut provider.keys, unquoted(secret.as_ref()))

@@ -27,6 +27,7 @@ use super::{
     with_json_from_form,
 };
 use crate::tasks::Tasks;
+use crate::webhook::comparison::Comparison;
 use crate::webhook::providers::Provider;
 
 impl WebhookReceiver {
@@ -38,11 +39,11 @@ impl WebhookReceiver {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         WebhookReceiverBuilder {
             max_body: provider.max_body,
+            fingerprint: provider.comparison.map_or(FingerprintPolicy::Unchecked, Comparison::policy),
             policy: with_default_retention(Policy::default(), &provider),
             provider,
             tenants: None,
             endpoint: endpoint.into(),
-            fingerprint: FingerprintPolicy::Unchecked,
             format: None,
             ordering_keys: Vec::new(),
             retries: Vec::new(),
@@ -159,8 +160,14 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// Sets what must match for a delivery with a known ID to be a duplicate. By default nothing is compared, because
-    /// some senders render an event again for each delivery.
+    /// Sets what must match for a delivery with a known ID to be a duplicate. Other content is a conflict.
+    ///
+    /// The default is canonical JSON for Standard Webhooks, Svix, Event Grid and custom providers, and the type and data
+    /// for CloudEvents. The other presets compare nothing, because their senders assign unique IDs, and some render an
+    /// event again for each delivery.
+    ///
+    /// In `wait` mode without [`dead_letters`](Self::dead_letters), content conflicts only once a delivery of its ID has
+    /// completed. It is compared with the content of the first delivery.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.fingerprint = fingerprint;
         self

@@ -20,6 +20,7 @@ use super::{
 };
 use crate::problem::Problem;
 use crate::timeout::with_timeout;
+use crate::webhook::comparison::{self, Comparison};
 use crate::webhook::providers::ids::qualified;
 use crate::webhook::providers::{CHECK_TIMEOUT, LONGEST_RESEND, Provider};
 use crate::webhook::verify::{Refused, Webhook};
@@ -70,6 +71,9 @@ impl WebhookReceiver {
     /// The scope is `webhook:tenants/<endpoint>`, and event IDs and ordering keys start with `<tenant>/`. The name is
     /// therefore stored and logged, and the lookup should accept only one spelling of it.
     ///
+    /// Unless you set a [fingerprint](WebhookReceiverBuilder::fingerprint), each event is compared as its tenant's
+    /// provider compares it. The receiver records that in the event's header `webhook-compared-as`.
+    ///
     /// The receiver's limits can't follow a provider that it does not know yet. By default, the retention is 91 days,
     /// [`max_body`](WebhookReceiverBuilder::max_body) is 10 MiB, and the [queue](WebhookReceiverBuilder::bound) has no
     /// reserve for senders that never retry.
@@ -114,7 +118,8 @@ impl Tenants {
     fn into_builder(self, endpoint: String) -> WebhookReceiverBuilder {
         // This provider supplies only the scope and the limits.
         let provider = Provider::custom("tenants", |_| Err(Refused::Signature)).repeats_for(LONGEST_RESEND);
-        let mut builder = WebhookReceiver::builder(provider, endpoint);
+        let mut builder =
+            WebhookReceiver::builder(provider, endpoint).fingerprint(comparison::policy_of_tenants());
         builder.tenants = Some(Arc::new(self));
         builder
     }
@@ -221,8 +226,9 @@ impl Sender {
     pub(super) fn headers(&self, headers: &HeaderMap) -> Vec<Header> {
         let mut headers = forwarded_headers(&self.provider, headers);
         if let Some(tenant) = &self.tenant {
-            headers.retain(|(name, _)| &**name != TENANT_HEADER);
+            headers.retain(|(name, _)| &**name != TENANT_HEADER && &**name != comparison::HEADER);
             headers.push((TENANT_HEADER.into(), Some(tenant.clone().into())));
+            headers.extend(self.provider.comparison.map(Comparison::header));
         }
         headers
     }
