@@ -196,7 +196,8 @@ async fn request_claims(
     if responses.iter().any(|response| matches!(response, Ok(ClaimAnswer::Conflict)))
         && let Some(limit) = modes::store_timeout(flow, mode)
     {
-        first_blocked = Box::pin(conflicts::claim_again(flow, subjects, &mut responses, limit)).await;
+        first_blocked =
+            Box::pin(conflicts::claim_again(flow, subjects, &mut responses, started_count, limit)).await;
     }
 
     let mut responses = responses.into_iter();

@@ -16,13 +16,14 @@ use crate::store::Groups;
 type Response = Result<ClaimAnswer, StoreError>;
 
 /// Claims each message again whose conflict is false or would lose it, with the fingerprint of its record. `responses`
-/// belong to the subjects that have an ID.
+/// belong to the subjects that have an ID. The first `started_count` subjects are marked as started again.
 ///
 /// Returns the index of the first subject whose new response would have stopped the claims behind it.
 pub(super) async fn claim_again(
     flow: &Flow,
     subjects: &[Subject<'_>],
     responses: &mut [Response],
+    started_count: usize,
     limit: Duration,
 ) -> Option<usize> {
     let mut first_blocked = None;
@@ -33,7 +34,8 @@ pub(super) async fn claim_again(
             Ok(None) => continue,
             Ok(Some(Adoption { stored, has_other_content })) => {
                 message.adopt_fingerprint(stored);
-                let requests = build_requests(flow, &[*subject], Order::Any, 0);
+                let requests =
+                    build_requests(flow, &[*subject], Order::Any, usize::from(index < started_count));
                 let mut claimed = flow.client.claim(requests, || flow.pause.is_paused(), limit).await;
                 *response = claimed.pop().unwrap_or(Ok(ClaimAnswer::Behind));
                 if has_other_content {

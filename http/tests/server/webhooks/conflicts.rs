@@ -2,6 +2,8 @@
 
 use std::future::ready;
 
+use einmal::DedupStore;
+use einmal::claim::Phase;
 use einmal::format::JsonArray;
 use einmal::jobs::JobWorker;
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
@@ -144,6 +146,25 @@ async fn changed_retry_runs_without_dead_letters_until_a_delivery_has_completed(
         assert_eq!(shop.handled.lines(), [PAID]);
         assert_eq!(shop.steps.lines(), ["charge"], "the retry must skip the finished step");
     }
+}
+
+/// Otherwise a crash in its handler would not count as an interruption.
+#[tokio::test]
+async fn changed_retry_is_recorded_as_started() {
+    let shop = Shop::new();
+    assert_eq!(shop.post(&shop.waiting(one_sender(custom())), &[FAILS]).await, [500]);
+    let store = shop.store.clone();
+    let handler = move |context: Context| {
+        let store = store.clone();
+        async move {
+            let record = store.get(context.key()).await.unwrap().unwrap();
+            assert!(matches!(record.phase, Phase::InProgress { started: true, .. }), "{record:?}");
+            Ok::<_, Failure>(())
+        }
+    };
+    let receiver =
+        one_sender(custom()).clock(shop.clock.shared()).build(shop.store.clone(), handler).unwrap();
+    assert_eq!(shop.post(&receiver, &[PAID]).await, [200]);
 }
 
 #[tokio::test]
