@@ -40,7 +40,6 @@ impl WebhookReceiver {
         WebhookReceiverBuilder {
             max_body: provider.max_body,
             fingerprint: provider.comparison.map_or(FingerprintPolicy::Unchecked, Comparison::policy),
-            policy: with_default_retention(Policy::default(), &provider),
             provider,
             tenants: None,
             endpoint: endpoint.into(),
@@ -51,6 +50,7 @@ impl WebhookReceiver {
             recover: None,
             on_span: None,
             on_reject: None,
+            policy: Policy::default(),
             overrides: Overrides::default(),
             dead_letters: None,
             mode: None,
@@ -61,11 +61,6 @@ impl WebhookReceiver {
             is_shared_across_origins: false,
         }
     }
-}
-
-/// Completes `policy` with a retention that outlasts the sender's redeliveries.
-fn with_default_retention(policy: Policy, provider: &Provider) -> Policy {
-    policy.or_retention(defaults::webhook_retention(provider.repeats_for))
 }
 
 type RecoverFn = dyn Fn(Context) -> BoxFuture<'static, Result<Recovered, Failure>> + Send + Sync;
@@ -113,7 +108,6 @@ pub struct WebhookReceiverBuilder {
     recover: Option<Recover>,
     on_span: Option<OnSpan>,
     pub(super) on_reject: Option<OnReject>,
-    /// Always has the effective retention, including the provider's default.
     policy: Policy,
     overrides: Overrides,
     dead_letters: Option<Arc<dyn DeadLetters>>,
@@ -156,7 +150,7 @@ impl WebhookReceiverBuilder {
     /// Unless the policy sets a retention, the retention outlasts the sender's retries and manual resends: 8 days in
     /// general, 31 for Stripe, Adyen, PayPal and custom providers, and 91 for Svix, Paddle and tenants.
     pub fn policy(mut self, policy: Policy) -> Self {
-        self.policy = with_default_retention(policy.after(self.policy), &self.provider);
+        self.policy = policy.after(self.policy);
         self
     }
 
@@ -412,8 +406,7 @@ impl WebhookReceiverBuilder {
                 `Service::accept_webhook` or `build_accepting`, which keeps the stored IDs";
             return Err(InvalidSetting::new("provider", problem));
         }
-        let policy =
-            self.policy.or_defaults(defaults::waiting_webhook(self.dead_letters.is_some(), max_result));
+        let policy = self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result));
         let settings = Settings::new(scope.clone())
             .inbox_mode(InboxMode::ClaimFirst)
             .policy(policy)
@@ -482,7 +475,7 @@ impl WebhookReceiverBuilder {
             ));
         }
         InvalidSetting::unless_within("max_body", &self.max_body, 0..=crate::accept::MAX_BODY)?;
-        let policy = self.policy.or_defaults(defaults::accepted_webhook(store.capabilities().max_value));
+        let policy = self.policy_or(defaults::accepted_webhook(store.capabilities().max_value));
         let jobs = Jobs::builder(Arc::clone(&store), &self.endpoint)
             .prefix(self.prefix())
             .clock(Arc::clone(&self.clock));
@@ -551,6 +544,12 @@ impl WebhookReceiverBuilder {
     fn identify(&self) -> Identify {
         let identify = id_sources(&self.provider);
         if self.is_shared_across_origins { identify.shared_across_origins() } else { identify }
+    }
+
+    /// Completes the configured policy with `default`, and with a retention that outlasts the sender's redeliveries.
+    fn policy_or(&self, default: Policy) -> Policy {
+        let policy = self.policy.or_defaults(default);
+        policy.or_retention(defaults::webhook_retention(self.provider.repeats_for))
     }
 
     fn receiver(
