@@ -42,12 +42,16 @@ use einmal::{Clock, InvalidSetting, MissingIdPolicy};
 use http::{Method, StatusCode};
 
 use self::ids::hash;
+use super::comparison::Comparison;
 use super::response::Answer;
 use super::verify::{Keys, Refused, Verified, Webhook, decode_base64, decode_hex};
 use crate::timeout::with_timeout;
 
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
+
+/// How long Svix and Paddle allow a manual resend. No other preset's sender repeats an event later.
+pub(super) const LONGEST_RESEND: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// The timeout for an async check. Few senders wait longer, and any unauthenticated request can start a check.
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,11 +96,13 @@ pub struct Provider {
     tolerance: Duration,
     /// The acknowledgement that stops the sender from redelivering.
     pub(crate) received: Answer,
-    /// How long the sender keeps redelivering an event.
+    /// How long the sender can deliver an event again, by itself or on request.
     pub(crate) repeats_for: Duration,
     /// Whether the sender redelivers after a 503.
     pub(crate) comes_back: bool,
     pub(crate) max_body: usize,
+    /// `None` if a known ID is a duplicate whatever its content.
+    pub(super) comparison: Option<Comparison>,
     body_as_id: bool,
     /// JSON pointers to the fields that replace the ID from `check`.
     pub(super) id_fields: Option<Vec<String>>,
@@ -115,6 +121,8 @@ pub struct Provider {
     /// Handshakes that use a method other than POST.
     pub(super) handshakes: Vec<(Method, Arc<Handshake>)>,
     secret_headers: Vec<&'static str>,
+    /// Whether it is unknown which headers authenticate the sender, so that their names must tell.
+    pub(super) guesses_secret_headers: bool,
     /// Query parameters that hold secrets, each in the form `name=`.
     secret_queries: Vec<String>,
     check: Check,
@@ -154,7 +162,7 @@ impl Provider {
 
     /// Creates a provider for GitHub. The event ID consists of `x-github-hook-id` and `x-github-delivery`.
     ///
-    /// GitHub redelivers only on manual request, and keeps the ID when it does.
+    /// GitHub redelivers only on manual request, so it requires `accept` mode. A redelivery keeps its ID.
     /// [`Context::json`](einmal::Context::json) also reads its form-encoded payloads.
     ///
     /// GitHub signs neither these headers nor a timestamp, so anyone who captures a webhook can replay it as a new
@@ -231,6 +239,8 @@ impl Provider {
     /// Creates a provider for Paddle Billing. The event ID is the body's `event_id`, which a manual replay keeps. As
     /// in Paddle's own libraries, a signature may be at most 5 s old: see [`tolerance`](Provider::tolerance).
     ///
+    /// IDs are retained for 91 days by default, because Paddle allows a replay for 90.
+    ///
     /// # Errors
     /// Fails if there is no secret, or a secret is empty.
     pub fn paddle<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
@@ -244,7 +254,7 @@ impl Provider {
             )?;
             Ok(Verified::Event(webhook.id_at("/event_id")))
         })?;
-        Ok(paddle.tolerance(Duration::from_secs(5)))
+        Ok(paddle.tolerance(Duration::from_secs(5)).repeats_for(LONGEST_RESEND))
     }
 
     fn with_check(
@@ -263,6 +273,7 @@ impl Provider {
             repeats_for: 3 * DAY,
             comes_back: true,
             max_body: 1 << 20,
+            comparison: None,
             body_as_id: false,
             id_fields: None,
             missing_id: MissingIdPolicy::DeadLetter,
@@ -275,6 +286,7 @@ impl Provider {
             cloud_events: false,
             handshakes: Vec::new(),
             secret_headers: Vec::new(),
+            guesses_secret_headers: false,
             secret_queries: Vec::new(),
             check,
         }

@@ -68,24 +68,24 @@ use crate::tasks::Tasks;
 /// use einmal::{Context, Failure};
 /// use einmal_http::webhook::{Provider, WebhookReceiver};
 ///
-/// async fn start_build(event: Context) -> Result<(), Failure> {
-///     let push: serde_json::Value = event.json()?;
-///     println!("building {}", push["after"]);
+/// async fn on_event(context: Context) -> Result<(), Failure> {
+///     let event: serde_json::Value = context.json()?;
+///     println!("handling {}", event["type"]);
 ///     Ok(())
 /// }
 ///
 /// # let store = einmal::MemoryStore::default();
-/// let github = Provider::github([std::env::var("GITHUB_WEBHOOK_SECRET")?])?;
-/// let receiver = WebhookReceiver::builder(github, "builds").build(store, start_build)?;
-/// let app: Router = Router::new().route("/hooks/github", post_service(receiver));
+/// let stripe = Provider::stripe([std::env::var("STRIPE_WEBHOOK_SECRET")?])?;
+/// let receiver = WebhookReceiver::builder(stripe, "payments").build(store, on_event)?;
+/// let app: Router = Router::new().route("/hooks/stripe", post_service(receiver));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
 /// | situation | response |
 /// |---|---|
 /// | the event is done, now or earlier | 200 or the provider's [acknowledgement](Provider::received); the stored result if the sender [reads](Provider::reading) it |
-/// | the event failed permanently or is invalid, and its dead letter is published | the acknowledgement |
-/// | the event is invalid or has used up its attempts, and there is no dead-letter queue | 400 or 422, with the cause |
+/// | the event failed permanently, is invalid or conflicts, and its dead letter is published | the acknowledgement |
+/// | the event is invalid, conflicts with a completed one or has used up its attempts, and there is no dead-letter queue | 400 or 422, with the cause |
 /// | another delivery of the event is in progress | 503 with `retry-after`; never 200, because that delivery can still fail |
 /// | the handler failed | 500; the next delivery runs the handler again |
 /// | the handler rejected the event, and [`on_reject`](WebhookReceiverBuilder::on_reject) is set | the response of that function |

@@ -3,6 +3,7 @@
 
 mod accept;
 mod compatibility;
+mod conflicts;
 mod custom;
 #[cfg(feature = "webhook-fetch")]
 mod fetcher;
@@ -111,6 +112,17 @@ async fn redelivered_event_is_handled_once() {
     assert_eq!(fixture.work.effects(), 1);
     assert_eq!(fetch(fixture.server, fixture.signed("msg_2", "paid")).await.status, StatusCode::OK);
     assert_eq!(fixture.work.effects(), 2);
+}
+
+#[tokio::test]
+async fn resend_from_svix_is_a_duplicate_for_90_days() {
+    let fixture = Fixture::new(Provider::svix([SECRET]).unwrap()).await;
+    fixture.work.release(10);
+    for (days, effects) in [(0, 1), (10, 1), (80, 1), (2, 2)] {
+        fixture.clock.advance(Duration::from_secs(days * 24 * 3600));
+        assert_eq!(fetch(fixture.server, fixture.signed("msg_1", "paid")).await.status, StatusCode::OK);
+        assert_eq!(fixture.work.effects(), effects, "{days} days later");
+    }
 }
 
 #[tokio::test]
@@ -348,7 +360,7 @@ async fn store_outage_gives_503_and_the_redelivery_is_handled() {
 }
 
 #[tokio::test]
-async fn different_content_under_one_id_conflicts_only_with_a_fingerprint() {
+async fn reformatted_json_under_one_id_conflicts_only_if_bytes_are_compared() {
     let lenient = Fixture::new(standard()).await;
     let strict =
         Fixture::with(standard(), |builder| builder.fingerprint(FingerprintPolicy::RawPayload)).await;
@@ -380,6 +392,30 @@ async fn sender_that_reads_the_response_gets_the_stored_result() {
     assert_eq!((fixture.work.effects(), fixture.dead_letters.published().len()), (1, 1));
     let get = Request::get("/hook").header("host", "test").body(Full::default()).unwrap();
     assert_eq!(fetch(fixture.server, get).await.status, StatusCode::METHOD_NOT_ALLOWED);
+}
+
+#[tokio::test]
+async fn wait_mode_is_refused_for_a_sender_that_neither_retries_nor_reads_the_result() {
+    let twilio = || Provider::twilio(["hush"], "https://a.example/hook").unwrap();
+    let custom = || Provider::custom("acme", |_| Ok(Verified::Event(None)));
+    for (provider, is_refused) in [
+        (Provider::github(["hush"]).unwrap(), true),
+        (twilio().not_reading(), true),
+        (custom().comes_back(false), true),
+        (twilio(), false),
+        (twilio().not_reading().comes_back(true), false),
+        (Provider::slack(["hush"]).unwrap().not_reading(), false),
+        (custom(), false),
+    ] {
+        let builder = || WebhookReceiver::builder(provider.clone(), "events");
+        let handler = |_: Context| async { Ok::<_, Failure>(()) };
+        let error = builder().build(einmal::MemoryStore::default(), handler).err();
+        assert_eq!(error.is_some(), is_refused, "{provider:?}");
+        if let Some(error) = error {
+            assert!(error.to_string().contains("`Service::accept_webhook`"), "{error}");
+            assert!(builder().build_accepting(einmal::MemoryStore::default(), handler).is_ok());
+        }
+    }
 }
 
 #[tokio::test]

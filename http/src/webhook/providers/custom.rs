@@ -12,8 +12,12 @@ use memchr::memmem;
 use super::ids::is_pointer;
 use super::{AsyncCheck, Check, DAY, Provider};
 use crate::replay::CREDENTIALS;
+use crate::webhook::comparison::Comparison;
 use crate::webhook::events::warn_if_batch_has_one_id;
 use crate::webhook::{Answer, Refused, Verified, Webhook};
+
+/// A header of a custom provider is secret if its name contains one of these. A `HeaderName` is always in lower case.
+const SECRET_WORDS: [&str; 6] = ["token", "secret", "password", "api-key", "api_key", "apikey"];
 
 impl Provider {
     /// Creates a provider for a sender that has no preset.
@@ -31,7 +35,7 @@ impl Provider {
             check(webhook)
                 .inspect(|verified| warn_if_batch_has_one_id(&provider.name, verified, webhook.body))
         });
-        custom.with_generous_limits()
+        custom.with_custom_defaults()
     }
 
     /// Like [`custom`](Self::custom), but with an async check, which can fetch a key. For a tenant's secret, use
@@ -53,7 +57,6 @@ impl Provider {
     ///         Ok(Verified::Event(webhook.id_at("/id")))
     ///     })
     /// });
-    /// let provider = provider.secret_header("acme-token");
     /// # drop(provider);
     /// ```
     pub fn custom_async(
@@ -63,12 +66,14 @@ impl Provider {
         + Sync
         + 'static,
     ) -> Self {
-        Self::new(name, Check::AsyncCheck(Arc::new(CustomCheck(check)))).with_generous_limits()
+        Self::new(name, Check::AsyncCheck(Arc::new(CustomCheck(check)))).with_custom_defaults()
     }
 
-    /// Sets generous limits for an unknown sender: the message size of Pub/Sub and the redelivery period of Adyen.
-    fn with_generous_limits(self) -> Self {
-        Self { max_body: 10 << 20, ..self }.repeats_for(30 * DAY)
+    /// Sets the defaults for an unknown sender. Its limits are generous: the message size of Pub/Sub and the redelivery
+    /// period of Adyen.
+    fn with_custom_defaults(self) -> Self {
+        Self { max_body: 10 << 20, comparison: Some(Comparison::Json), guesses_secret_headers: true, ..self }
+            .repeats_for(30 * DAY)
     }
 
     /// Handles a handshake that the sender makes with a method other than POST, usually GET.
@@ -95,7 +100,8 @@ impl Provider {
         self
     }
 
-    /// Sets whether the sender retries a webhook after a 503. The default is `true`.
+    /// Sets whether the sender retries a webhook after a 503. The default is `true`. A sender that neither retries nor
+    /// [reads](Self::reading) the handler's result requires `accept` mode.
     #[doc(alias = "retries")]
     #[must_use]
     pub const fn comes_back(mut self, comes_back: bool) -> Self {
@@ -103,9 +109,9 @@ impl Provider {
         self
     }
 
-    /// Sets the sender's retry window: how long it keeps redelivering an event. The default for a custom provider is
-    /// 30 days. Unless the receiver's [policy](crate::webhook::WebhookReceiverBuilder::policy) sets a retention, the
-    /// retention is one day longer than this window, and at least 8 days.
+    /// Sets the sender's retry window: how long it can deliver an event again, including manual resends. The default
+    /// for a custom provider is 30 days. Unless the receiver's [policy](crate::webhook::WebhookReceiverBuilder::policy)
+    /// sets a retention, the retention is one day longer than this window, and at least 8 days.
     #[doc(alias = "retry_window")]
     #[must_use]
     pub const fn repeats_for(mut self, time: Duration) -> Self {
@@ -132,7 +138,8 @@ impl Provider {
     }
 
     /// Marks a header as secret, so that it is not passed to handlers or dead letters. `authorization` and `cookie`
-    /// are always secret.
+    /// are always secret. For a [custom](Self::custom) provider, so is a header whose name contains `token`, `secret`,
+    /// `password` or `api-key`, also when spelled `api_key` or `apikey`.
     #[must_use]
     pub fn secret_header(mut self, name: &'static str) -> Self {
         self.secret_headers.push(name);
@@ -150,9 +157,16 @@ impl Provider {
     /// Returns whether a header may be passed to handlers and dead letters.
     pub(in crate::webhook) fn may_forward(&self, name: &HeaderName, value: &HeaderValue) -> bool {
         let is_copied = |query: &String| memmem::find(value.as_bytes(), query.as_bytes()).is_some();
+        let looks_secret = || SECRET_WORDS.into_iter().any(|word| name.as_str().contains(word));
         !(CREDENTIALS.contains(name)
+            || (self.guesses_secret_headers && looks_secret())
             || self.secret_headers.iter().any(|secret| secret.eq_ignore_ascii_case(name.as_str()))
             || self.secret_queries.iter().any(is_copied))
+    }
+
+    /// Returns whether `wait` mode would lose an event whose handler fails, and gain nothing in return.
+    pub(in crate::webhook) const fn needs_accept_mode(&self) -> bool {
+        !self.comes_back && self.result_content_type.is_none()
     }
 
     /// Refuses a setting for IDs that has no effect. A tenant's provider is not checked, because it is built for each

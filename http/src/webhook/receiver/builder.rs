@@ -26,6 +26,7 @@ use super::{
     with_json_from_form,
 };
 use crate::tasks::Tasks;
+use crate::webhook::comparison::Comparison;
 use crate::webhook::providers::Provider;
 
 impl WebhookReceiver {
@@ -37,10 +38,10 @@ impl WebhookReceiver {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         WebhookReceiverBuilder {
             max_body: provider.max_body,
+            fingerprint: provider.comparison.map_or(FingerprintPolicy::Unchecked, Comparison::policy),
             provider,
             tenants: None,
             endpoint: endpoint.into(),
-            fingerprint: FingerprintPolicy::Unchecked,
             format: None,
             ordering_keys: Vec::new(),
             retries: Vec::new(),
@@ -145,15 +146,21 @@ impl WebhookReceiverBuilder {
     /// [`dead_letters`](Self::dead_letters), the default failure and crash limits are at their maximum. For `accept`
     /// mode, see [`build_accepting`](Self::build_accepting). `max_age` ends the retries of an error only in that mode.
     ///
-    /// Unless the policy sets a retention, the retention outlasts the sender's redeliveries: 8 days in general, and
-    /// 31 for Stripe, Adyen and custom providers.
+    /// Unless the policy sets a retention, the retention outlasts the sender's retries and manual resends: 8 days in
+    /// general, 31 for Stripe, Adyen, PayPal and custom providers, and 91 for Svix, Paddle and tenants.
     pub fn policy(mut self, policy: Policy) -> Self {
         self.policy = policy.after(self.policy);
         self
     }
 
-    /// Sets what must match for a delivery with a known ID to be a duplicate. By default nothing is compared, because
-    /// some senders render an event again for each delivery.
+    /// Sets what must match for a delivery with a known ID to be a duplicate. Other content is a conflict.
+    ///
+    /// The default is canonical JSON for Standard Webhooks, Svix, Event Grid and custom providers, and the type and data
+    /// for CloudEvents. The other presets compare nothing, because their senders assign unique IDs, and some render an
+    /// event again for each delivery.
+    ///
+    /// In `wait` mode without [`dead_letters`](Self::dead_letters), content conflicts only once a delivery of its ID has
+    /// completed. It is compared with the content of the first delivery.
     pub fn fingerprint(mut self, fingerprint: FingerprintPolicy) -> Self {
         self.fingerprint = fingerprint;
         self
@@ -274,7 +281,8 @@ impl WebhookReceiverBuilder {
     /// Builds a receiver in `wait` mode, which runs `handler` while the sender waits and stores outcomes in `store`.
     ///
     /// # Errors
-    /// Fails if a setting is out of range or not supported by the store.
+    /// Fails if a setting is out of range or not supported by the store. It also fails if the sender, like GitHub,
+    /// neither [retries](Provider::comes_back) nor [reads](Provider::reading) the handler's result.
     pub fn build<S: DedupStore, H: Handler>(
         self,
         store: S,
@@ -306,8 +314,8 @@ impl WebhookReceiverBuilder {
     /// store](einmal::jobs::Jobs::dead_letters).
     ///
     /// # Errors
-    /// Fails in the same cases as [`build`](Self::build), and if the store has no queue or the sender reads the
-    /// handler's result.
+    /// Fails if a setting is out of range or not supported by the store, if the store has no queue, or if the sender
+    /// reads the handler's result.
     pub fn build_accepting<S: DedupStore, H: Handler>(
         self,
         store: S,
@@ -392,6 +400,11 @@ impl WebhookReceiverBuilder {
         }
         let max_result = store.capabilities().max_value;
         let scope = self.scope()?;
+        if self.provider.needs_accept_mode() {
+            let problem = "never retries, so wait mode would lose an event whenever the handler fails: use \
+                `Service::accept_webhook` or `build_accepting`, which keeps the stored IDs";
+            return Err(InvalidSetting::new("provider", problem));
+        }
         let policy = self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result));
         let settings = Settings::new(scope.clone())
             .inbox_mode(InboxMode::ClaimFirst)

@@ -20,8 +20,9 @@ use super::{
 };
 use crate::problem::Problem;
 use crate::timeout::with_timeout;
+use crate::webhook::comparison::{self, Comparison};
 use crate::webhook::providers::ids::qualified;
-use crate::webhook::providers::{CHECK_TIMEOUT, Provider};
+use crate::webhook::providers::{CHECK_TIMEOUT, LONGEST_RESEND, Provider};
 use crate::webhook::verify::{Refused, Webhook};
 
 /// The header in which a handler finds the verified tenant of a receiver [per tenant](WebhookReceiver::per_tenant).
@@ -70,7 +71,10 @@ impl WebhookReceiver {
     /// The scope is `webhook:tenants/<endpoint>`, and event IDs and ordering keys start with `<tenant>/`. The name is
     /// therefore stored and logged, and the lookup should accept only one spelling of it.
     ///
-    /// The receiver's limits can't follow a provider that it does not know yet. By default, the retention is 31 days,
+    /// Unless you set a [fingerprint](WebhookReceiverBuilder::fingerprint), each event is compared as its tenant's
+    /// provider compares it. The receiver records that in the event's header `webhook-compared-as`.
+    ///
+    /// The receiver's limits can't follow a provider that it does not know yet. By default, the retention is 91 days,
     /// [`max_body`](WebhookReceiverBuilder::max_body) is 10 MiB, and the [queue](WebhookReceiverBuilder::bound) has no
     /// reserve for senders that never retry.
     #[doc(alias = "multi_tenant")]
@@ -113,8 +117,9 @@ impl fmt::Debug for Tenants {
 impl Tenants {
     fn into_builder(self, endpoint: String) -> WebhookReceiverBuilder {
         // This provider supplies only the scope and the limits.
+        let provider = Provider::custom("tenants", |_| Err(Refused::Signature)).repeats_for(LONGEST_RESEND);
         let mut builder =
-            WebhookReceiver::builder(Provider::custom("tenants", |_| Err(Refused::Signature)), endpoint);
+            WebhookReceiver::builder(provider, endpoint).fingerprint(comparison::policy_of_tenants());
         builder.tenants = Some(Arc::new(self));
         builder
     }
@@ -204,6 +209,16 @@ impl Sender {
                  call `not_reading`"
             );
         }
+        // A tenant's provider is unknown at the start, and refusing its request now would lose the event for certain.
+        if sender.provider.needs_accept_mode()
+            && !endpoint.accepts()
+            && refusals::is_warning_due(endpoint, "waiting")
+        {
+            tracing::warn!(
+                endpoint = %endpoint.position,
+                "a tenant's sender never retries, so wait mode loses its event whenever the handler fails: use accept mode"
+            );
+        }
         Ok(Ok(sender))
     }
 
@@ -211,8 +226,9 @@ impl Sender {
     pub(super) fn headers(&self, headers: &HeaderMap) -> Vec<Header> {
         let mut headers = forwarded_headers(&self.provider, headers);
         if let Some(tenant) = &self.tenant {
-            headers.retain(|(name, _)| &**name != TENANT_HEADER);
+            headers.retain(|(name, _)| &**name != TENANT_HEADER && &**name != comparison::HEADER);
             headers.push((TENANT_HEADER.into(), Some(tenant.clone().into())));
+            headers.extend(self.provider.comparison.map(Comparison::header));
         }
         headers
     }
