@@ -105,6 +105,8 @@ async fn offline_commands_inspect_export_import_and_reset_a_store() {
     assert!(expect_exit(2, &["show", &store, "orders", ""]).contains("invalid message ID"));
 
     assert!(expect_exit(0, &["export", &store, "--to", &file]).contains("exported 2 records"));
+    #[cfg(unix)]
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&file).unwrap()) & 0o007, 0);
     assert!(
         expect_exit(2, &["export", &store, "--to", &file]).contains("already exists"),
         "export must not overwrite"

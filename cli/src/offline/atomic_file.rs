@@ -15,7 +15,7 @@ pub(super) struct AtomicFile<'a> {
 }
 
 impl<'a> AtomicFile<'a> {
-    /// Creates the temporary file. Fails if `target` already exists.
+    /// Creates the temporary file, for its owner and group only. Fails if `target` already exists.
     pub(super) fn create(target: &'a Path) -> Result<Self> {
         // Unlike `exists`, this also detects a dangling symbolic link.
         if fs::symlink_metadata(target).is_ok() {
@@ -24,7 +24,13 @@ impl<'a> AtomicFile<'a> {
         let name = target.file_name().with_context(|| format!("{} is not a file name", target.display()))?;
         let temporary =
             target.with_file_name(format!("{}.{}.part", name.to_string_lossy(), std::process::id()));
-        let file = File::create_new(&temporary)
+        let mut options = File::options();
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o660);
+        let file = options
+            .write(true)
+            .create_new(true)
+            .open(&temporary)
             .with_context(|| format!("failed to create {}", temporary.display()))?;
         Ok(Self { target, temporary, file })
     }

@@ -26,6 +26,7 @@
 // - `queue` and `accept`: the queue.
 // - `steps`: the results of handlers' steps.
 // - `open` and `config`: opening a store, and its settings.
+// - `permissions`: who may read its files.
 // - `check` and `file_system`: what can be known about a directory without opening the store.
 // - `offline` and `socket`: access for tools, to a closed store and to an open store respectively.
 // - `backup`: the export of an open store.
@@ -56,6 +57,7 @@ mod listing;
 mod offline;
 pub(crate) mod open;
 pub(crate) mod periods;
+mod permissions;
 mod purge;
 mod queue;
 mod range;
@@ -147,6 +149,9 @@ impl<E: Engine> EmbeddedStore<E> {
     /// A damaged store is never opened as if it were empty, and Einmal never deletes its data. If the file
     /// `einmal.started` is lost, create an empty file with that name. The store then opens, but no longer knows which
     /// handlers were interrupted.
+    ///
+    /// On Unix, only the owner and the group get access to the store. Opening it takes the permissions of other users
+    /// off its directory and files, if this process owns them.
     ///
     /// # Errors
     /// - [`Locked`](StoreErrorKind::Locked) if the directory is still open elsewhere after two seconds.

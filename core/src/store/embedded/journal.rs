@@ -19,14 +19,14 @@
 #[cfg(test)]
 mod tests;
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::encoding;
+use super::{encoding, permissions};
 use crate::claim::Record;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::logs::early::log_early;
@@ -91,7 +91,7 @@ impl Journal {
             let detail = format!("cannot be read or written ({error})");
             journal_error(StoreErrorKind::Unavailable, &detail).with_source(error)
         };
-        let opened = OpenOptions::new().read(true).write(true).create(creating).truncate(false).open(path);
+        let opened = permissions::write_options().read(true).create(creating).truncate(false).open(path);
         let mut file = match opened {
             Err(error) if error.kind() == io::ErrorKind::NotFound && !creating => {
                 let detail = "is missing. To open the store anyway, create an empty file with that name. The store \

@@ -20,6 +20,7 @@ use super::format::StoreFormat;
 use super::journal::{self, Journal, JournalContents};
 use super::key_table::{KeyTable, TableEntry};
 use super::periods::{self, Periods};
+use super::permissions;
 use super::purge::PurgeState;
 use super::queue::BatchOverlay;
 use super::shared_state::SharedState;
@@ -81,7 +82,7 @@ pub(super) fn open<E: Engine>(
                       one of them, or create the directory to start with an empty store";
         return Err(base.error(StoreErrorKind::Unavailable, detail).without_advice());
     }
-    fs::create_dir_all(&base.path).map_err(io("its directory cannot be created or read"))?;
+    permissions::create_directory(&base.path).map_err(io("its directory cannot be created or read"))?;
     let directory_lock = lock_directory(&base)?;
     let creating =
         prepare_directory::<E>(&base.path).map_err(io("its directory cannot be created or read"))?;
@@ -211,7 +212,8 @@ pub(super) fn open_database<E: Engine>(base: &BaseConfig) -> Result<Arc<dyn Data
                 tries += 1;
                 std::thread::sleep(LOCK_RETRY_DELAY);
             }
-            opened => return opened,
+            // Only now is the directory known to be a store's, and the database's files exist.
+            opened => return opened.inspect(|_| permissions::restrict(&base.path)),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::file_system::allocated_bytes;
+use super::permissions;
 use crate::logs::early::log_early;
 
 #[derive(Debug)]
@@ -74,7 +75,7 @@ impl Reserve {
 }
 
 fn allocate(path: &Path, bytes: u64, preallocate: fn(&File, u64) -> io::Result<()>) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    let mut file = permissions::write_options().create(true).truncate(true).open(path)?;
     preallocate(&file, bytes)?;
     // ZFS reports success, but only sets the length.
     if allocated_bytes(&file.metadata()?) >= bytes {

@@ -12,6 +12,7 @@ use std::{fs, io};
 
 use super::config::BaseConfig;
 use super::open::{file_names, sync_directory};
+use super::permissions;
 use crate::error::{StoreError, StoreErrorKind};
 
 /// sled's file, or fjall's directory.
@@ -21,6 +22,12 @@ const STAGING: &str = "einmal.convert";
 pub(super) const NEW: &str = "einmal.convert/new";
 const OLD: &str = "einmal.convert/old";
 const REPLACED: &str = "einmal.convert/replaced";
+
+/// Creates the empty directory [`NEW`].
+pub(super) fn prepare(path: &Path) -> io::Result<()> {
+    clean_up(path)?;
+    [STAGING, NEW].iter().try_for_each(|name| permissions::create_directory(&path.join(name)))
+}
 
 /// Makes the complete store in [`NEW`] the store of the directory.
 pub(super) fn commit(path: &Path) -> io::Result<()> {

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
-use std::{fs, thread};
+use std::thread;
 
 use super::import::{Imported, Incomplete};
 use crate::error::{StoreError, StoreErrorKind};
@@ -54,7 +54,7 @@ impl<E: Engine> EmbeddedStore<E> {
         let path = &config.base.path;
         let mut copy = config.clone();
         copy.base.path = path.join(swap::NEW);
-        swap::clean_up(path).and_then(|()| fs::create_dir_all(copy.path())).map_err(io)?;
+        swap::prepare(path).map_err(io)?;
         let epoch = journal::read_only(path)?.epoch;
         if locks_out_owner(&path.join(journal::FILE_NAME), copy.path()).map_err(io)? {
             let message = "its new files would belong to root; convert it as the user that runs the service";

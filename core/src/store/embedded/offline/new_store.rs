@@ -17,6 +17,7 @@ use crate::store::embedded::journal::Journal;
 use crate::store::embedded::open::{
     CREATING_MARKER, UNFINISHED_MARKER, file_names, finish_creation, open_database, sync_directory,
 };
+use crate::store::embedded::permissions;
 
 pub(super) struct NewStore<'a, E: Engine> {
     config: &'a EmbeddedConfig<E>,
@@ -31,7 +32,7 @@ impl<'a, E: Engine> NewStore<'a, E> {
     ) -> Result<Self, StoreError> {
         let path = &config.base.path;
         let prepared = || -> io::Result<bool> {
-            fs::create_dir_all(path)?;
+            permissions::create_directory(path)?;
             for name in file_names(path)? {
                 if !is_allowed(&name.to_string_lossy()) {
                     return Ok(false);

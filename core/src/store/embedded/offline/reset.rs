@@ -14,7 +14,7 @@ use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{
     MetadataLookup, file_names, lock_directory, open_database, read_metadata, sync_directory,
 };
-use crate::store::embedded::{EmbeddedStore, journal, wal};
+use crate::store::embedded::{EmbeddedStore, journal, permissions, wal};
 
 /// The name prefix of the subdirectories that the old files are moved to.
 const ARCHIVE_PREFIX: &str = "einmal.reset.";
@@ -79,13 +79,13 @@ fn survives_reset(name: &str) -> bool {
 }
 
 fn archive_old_files(path: &Path) -> io::Result<PathBuf> {
-    fs::create_dir_all(path)?;
+    permissions::create_directory(path)?;
     let is_unused = |number: &u32| !path.join(format!("{ARCHIVE_PREFIX}{number}")).exists();
     let number = (1..=u32::MAX)
         .find(is_unused)
         .ok_or_else(|| io::Error::other("no unused name is left for the directory of old files"))?;
     let old = path.join(format!("{ARCHIVE_PREFIX}{number}"));
-    fs::create_dir(&old)?;
+    permissions::create_directory(&old)?;
     for name in file_names(path)? {
         if !survives_reset(&name.to_string_lossy()) {
             fs::rename(path.join(&name), old.join(&name))?;

@@ -8,6 +8,8 @@ mod inbox;
 mod keys;
 mod listing;
 mod offline;
+#[cfg(unix)]
+mod permissions;
 mod results;
 mod settings;
 #[cfg(unix)]

@@ -14,6 +14,7 @@ use super::paths;
 use crate::store::embedded::disk::Batch;
 use crate::store::embedded::journal::{is_deleted, write_at};
 use crate::store::embedded::open::sync_directory;
+use crate::store::embedded::permissions;
 
 /// The random value that identifies the frames written since the store was opened.
 pub(super) type Nonce = [u8; 8];
@@ -44,7 +45,7 @@ impl LogFiles {
     /// Creates two empty log files, replacing any existing files.
     pub(super) fn create(directory: &Path) -> io::Result<Self> {
         let [file, other] =
-            paths(directory).map(|path| File::options().write(true).create(true).truncate(true).open(path));
+            paths(directory).map(|path| permissions::write_options().create(true).truncate(true).open(path));
         let file = file?;
         let other = other?;
         let nonce: Nonce = rand::random();
