@@ -1,5 +1,7 @@
 //! `einmal erase`: finds a customer's data in the whole store, asks for confirmation, and removes it.
 
+mod files;
+
 use anyhow::Result;
 use einmal::operator::{Erasure, ErasureReport, Obstacle};
 
@@ -56,7 +58,8 @@ pub(crate) async fn run(global: &GlobalArgs, args: &EraseArgs) -> Result<Exit> {
         }
         let preview = store.operator.preview_erasure(&erasure).await?;
         if preview.changes() + preview.remaining == 0 {
-            return print(global, "Nothing matches.", &preview).map(|()| Exit::NotDone);
+            print(global, "Nothing matches.", &preview)?;
+            return finish_earlier_erasure(global, args, store).await;
         }
         if args.dry_run {
             return print(global, "Dry run: this would be erased.", &preview).map(|()| Exit::Success);
@@ -73,12 +76,27 @@ pub(crate) async fn run(global: &GlobalArgs, args: &EraseArgs) -> Result<Exit> {
             report = store.operator.erase(&erasure, &actor) => report?,
         };
         print(global, if report.remaining == 0 { "Erased:" } else { "The erasure is incomplete." }, &report)?;
-        errln!(
-            "The store's files, backups, brokers and logs can still have the data: see docs/operations/erasing.md."
-        );
-        Ok(if report.remaining == 0 { Exit::Success } else { Exit::Partial })
+        let exit = files::remove_erased_bytes(global, store).await?;
+        errln!("Backups, brokers and logs can still have the data: see docs/operations/erasing.md.");
+        Ok(if exit == Exit::Success && report.remaining > 0 { Exit::Partial } else { exit })
     };
     store::with_store(global, work).await
+}
+
+/// The files of an embedded store can have data that no longer matches, as after an erasure beside a running service.
+async fn finish_earlier_erasure(global: &GlobalArgs, args: &EraseArgs, store: &mut Store) -> Result<Exit> {
+    if args.dry_run || store.directory.is_none() {
+        return Ok(Exit::NotDone);
+    }
+    if !store.holds_files() {
+        errln!("{}", files::STILL_RUNNING);
+        return Ok(Exit::NotDone);
+    }
+    let question = "Rewrite the store's files, which can still have data that was erased earlier?";
+    if !store.confirm(global, &args.confirmation, question).await? {
+        return Ok(Exit::NotDone);
+    }
+    files::remove_erased_bytes(global, store).await
 }
 
 async fn second_interrupt() -> std::io::Result<()> {

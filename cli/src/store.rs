@@ -10,6 +10,8 @@ mod postgres;
 mod redis;
 mod unchanged;
 
+use std::path::Path;
+
 use anyhow::{Result, bail};
 use einmal::operator::Operator;
 
@@ -36,6 +38,8 @@ pub(crate) struct Store {
     pub(crate) operator: Operator,
     /// The store's name for messages. It contains no password, and is safe to print to a terminal.
     pub(crate) name: String,
+    /// The directory of an embedded store.
+    pub(crate) directory: Option<&'static Path>,
     /// Why the user can't change the store, if that is so.
     read_only_reason: Option<String>,
     /// Closes the embedded store, if this process has opened its files directly.
@@ -46,7 +50,8 @@ pub(crate) async fn open(global: &GlobalArgs, mode: OpenMode) -> Result<Store> {
     match Address::resolve(global)? {
         Address::Directory(path) => {
             check_flags(global, Backend::Embedded)?;
-            Box::pin(directory::open(path, global.engine(path), mode)).await
+            let store = Box::pin(directory::open(path, global.engine(path), mode)).await?;
+            Ok(Store { directory: Some(path.as_path()), ..store })
         }
         #[cfg(feature = "postgres")]
         Address::Postgres(address) => Box::pin(postgres::open(address, global)).await,
@@ -86,6 +91,7 @@ impl Store {
         Self {
             operator: einmal::__private::with_warnings(operator, crate::output::warn),
             name: crate::text::sanitize(name),
+            directory: None,
             read_only_reason: None,
             close_files: None,
         }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests report failures by panicking")]
 
+use std::io::Read;
 use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use einmal::__private::with_test_format;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Rules, Token, Transition};
 use einmal::jobs::{Job, Jobs};
+use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::{
     Clock, DedupKey, DedupStoreExt, FailReason, MessageId, Scope, SledConfig, SledStore, StoreFormat,
     SystemClock,
@@ -84,6 +86,79 @@ async fn convert_changes_the_format_only_to_compact() {
     assert!(expect_exit(2, &["convert", store, "--to", "original"]).contains("possible values: compact"));
     assert!(expect_exit(0, &["verify", store]).contains("format          compact"));
     assert!(expect_exit(0, &["show", store, "orders", "c"]).contains("was interrupted"));
+}
+
+fn any_file_contains(directory: &Path, text: &str) -> bool {
+    let entries = walkdir::WalkDir::new(directory).into_iter().map(Result::unwrap);
+    let mut files = entries.filter(|entry| entry.file_type().is_file());
+    files.any(|file| {
+        // Only the reserve and fjall's empty journal are longer.
+        let mut bytes = Vec::new();
+        std::fs::File::open(file.path()).unwrap().take(4 << 20).read_to_end(&mut bytes).unwrap();
+        String::from_utf8_lossy(&bytes).contains(text)
+    })
+}
+
+async fn erase_from_files<E: Engine>(format: StoreFormat) {
+    let folder = tempfile::tempdir().unwrap();
+    let directory = folder.path().to_str().unwrap();
+    let erase = |code, text| expect_exit(code, &["--store", directory, "erase", text, "--yes"]);
+    let config = with_test_format(EmbeddedConfig::<E>::builder(directory), format).build().unwrap();
+    let store = EmbeddedStore::open(config.clone()).await.unwrap();
+    for (id, result) in [("a", "ada@example.com"), ("b", "bob@example.com"), ("c", "cy@example.com")] {
+        let ClaimAnswer::Acquired(claim) = store.claim(request(id)).await.unwrap() else { panic!() };
+        store.complete(&claim, Some(Bytes::from_static(result.as_bytes()))).await.unwrap();
+    }
+    store.close().await.unwrap();
+
+    erase(0, "ada@example.com");
+    assert!(!any_file_contains(folder.path(), "ada@example.com"));
+
+    // This file prevents the copy, as a full disk would.
+    let obstacle = folder.path().join("einmal.convert");
+    std::fs::write(&obstacle, "").unwrap();
+    assert!(erase(3, "bob@example.com").contains("bytes of erased data remain"));
+    std::fs::remove_file(obstacle).unwrap();
+    assert!(erase(0, "bob@example.com").contains("Nothing matches"));
+    assert!(!any_file_contains(folder.path(), "bob@example.com"));
+
+    assert!(any_file_contains(folder.path(), "cy@example.com"));
+    assert!(expect_exit(0, &["verify", directory]).contains(&format!("format          {format}")));
+    let store = EmbeddedStore::open(config).await.unwrap();
+    for id in ["a", "b", "c"] {
+        assert!(matches!(store.claim(request(id)).await.unwrap(), ClaimAnswer::Completed(_)), "{id}");
+    }
+    store.close().await.unwrap();
+}
+
+#[tokio::test]
+async fn erase_rewrites_a_stopped_store_in_its_format() {
+    for format in [StoreFormat::Original, StoreFormat::Compact] {
+        erase_from_files::<einmal::store::sled::Sled>(format).await;
+        #[cfg(feature = "fjall")]
+        erase_from_files::<einmal::store::fjall::Fjall>(format).await;
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn erase_does_not_succeed_while_a_service_or_an_old_copy_keeps_the_bytes() {
+    let folder = tempfile::tempdir().unwrap();
+    let directory = folder.path().to_str().unwrap();
+    let erase = |code| expect_exit(code, &["--store", directory, "erase", "secret", "--yes"]);
+    create_filled_store(folder.path()).await;
+    let store = SledStore::open(SledConfig::new(directory).unwrap()).await.unwrap();
+    for code in [3, 1] {
+        assert!(erase(code).contains("stop the service and repeat"));
+    }
+    store.close().await.unwrap();
+    assert!(!expect_exit(1, &["--store", directory, "erase", "secret", "--dry-run"]).contains("Rewriting"));
+
+    expect_exit(0, &["reset", directory, "--forget-all-outcomes"]);
+    assert!(erase(3).contains("einmal.reset.1"));
+    std::fs::remove_dir_all(folder.path().join("einmal.reset.1")).unwrap();
+    erase(0);
+    assert!(!any_file_contains(folder.path(), "SECRET"));
 }
 
 #[tokio::test]

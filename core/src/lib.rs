@@ -205,6 +205,8 @@ pub mod __private {
     };
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::config::with_test_format;
+    #[cfg(any(feature = "sled", feature = "fjall"))]
+    pub use crate::store::embedded::offline::rewrite_store;
     pub use crate::store::local::closing::StoreUsers;
     pub use crate::store::local::endpoints::{Endpoint, EndpointReport};
     pub use crate::store::local::hazards::{check_confirmed, confirm};

@@ -39,7 +39,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::until;
+use crate::harness::{StoreKind, until};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_einmal");
 
@@ -199,6 +199,11 @@ impl TestWorker {
             self.json(0, &format!("list {state}")) != Value::Array(Vec::new())
         });
     }
+}
+
+/// Returns the exit code of a complete erasure beside a worker. Its bytes remain in the files of an embedded store.
+const fn erased_exit(kind: StoreKind) -> i32 {
+    if matches!(kind, StoreKind::Sled | StoreKind::Fjall) { 3 } else { 0 }
 }
 
 #[track_caller]

@@ -54,7 +54,7 @@ mod in_order;
 pub(crate) mod journal;
 mod key_table;
 mod listing;
-mod offline;
+pub(crate) mod offline;
 pub(crate) mod open;
 pub(crate) mod periods;
 mod permissions;

@@ -23,7 +23,7 @@ use einmal_redis::{RedisConfig, RedisStore};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::{TestWorker, assert_contains, expect_exit, printed};
+use super::{TestWorker, assert_contains, erased_exit, expect_exit, printed};
 use crate::admin_ui::server::{Server, TOKEN};
 use crate::harness::{Deployment, StoreKind, until};
 
@@ -188,7 +188,8 @@ fn erase_everywhere(kind: StoreKind) {
     assert_erased("erase", first);
     stop.cancel();
     worker.runtime.block_on(job_worker).unwrap();
-    assert_eq!(worker.json(0, &format!("erase {ADDRESS} --cancel-pending --yes"))["cancelled"], 4);
+    let second = worker.json(erased_exit(kind), &format!("erase {ADDRESS} --cancel-pending --yes"));
+    assert_eq!([&second["cancelled"], &second["remaining"]], [4, 0]);
     worker.expect_exit(1, &format!("erase {ADDRESS} --yes"));
 
     let audit = worker.json(0, "audit");
@@ -373,8 +374,8 @@ fn payloads_and_record_keys_are_found_in_ordinary_spellings() {
         "Jörg Otto, nevada@example.com, lady.ada@example.com, ada@example.com.au",
     );
     worker.deliver_record("gzip", "", b"\x1f\x8b\x08\0");
-    let with_name = |line| expect_exit(0, worker.command(line).arg("Jörg Ott"));
-    assert_contains(&with_name("archive --yes --payload-contains"), &["Archived 11 "]);
+    let with_name = |code, line| expect_exit(code, worker.command(line).arg("Jörg Ott"));
+    assert_contains(&with_name(0, "archive --yes --payload-contains"), &["Archived 11 "]);
     assert_eq!(
         column(&worker.json(0, "dead-letters --list --record-key 42"), "/key/id"),
         ["k-0", "k-1", "k-2"]
@@ -385,10 +386,11 @@ fn payloads_and_record_keys_are_found_in_ordinary_spellings() {
 
     assert_contains(&worker.expect_exit(2, "erase a --yes"), &["3 characters"]);
     assert_contains(&worker.expect_exit(1, "erase ada@example.com --yes"), &["--within-words", "compressed"]);
-    with_name("erase --yes --record-key 42");
+    assert_contains(&with_name(3, "erase --yes --record-key 42"), &["Erased:"]);
     assert_eq!(column(&worker.json(0, "dead-letters --list"), "/key/id"), ["k-3", "gzip"]);
     assert_eq!(column(&worker.json(0, "dead-letters --list --archived"), "/key/id"), ["longer"]);
-    assert_eq!(worker.json(0, "erase ada@example.com --within-words --yes")["dead_letters"], 1);
+    let report = worker.json(3, "erase ada@example.com --within-words --yes");
+    assert_eq!([&report["dead_letters"], &report["remaining"]], [1, 0]);
 }
 
 #[test]
@@ -406,6 +408,7 @@ fn longer_names_stay_and_are_listed_so_that_each_can_be_erased() {
     ] {
         worker.deliver_record(id, "", payload);
     }
+    worker.stop();
     let shown = expect_exit(0, worker.command("erase --yes ada@example.com").arg("Jörg Müller"));
     assert_contains(
         &shown,

@@ -129,7 +129,8 @@ fn retrying_messages_are_listed_dead_lettered_erased_and_retried() {
         if kind == StoreKind::Sled {
             assert_contains(&test.expect_exit(3, "erase payload-of-mail --yes"), &["--cancel-pending"]);
         }
-        test.expect_exit(0, "erase payload-of-mail --cancel-pending --yes");
+        let report = test.json(super::erased_exit(kind), "erase payload-of-mail --cancel-pending --yes");
+        assert_eq!(report["remaining"], 0);
         until("the erased message's follower to run", || test.effects().len() == 2);
 
         test.deliver_record("late", "a", "");

@@ -10,7 +10,7 @@ use einmal::{Context, DedupStore, Failure, IdSource, Idempotent, Identify, Scope
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::assert_contains;
+use super::{assert_contains, erased_exit};
 use crate::harness::{Deployment, StoreKind, until};
 
 #[test]
@@ -57,7 +57,8 @@ fn erase_on(kind: StoreKind) {
         test.expect_exit(0, "dead-letters --payload --all --json").matches("c39@example.com").count(),
         39
     );
-    let report = test.json(0, "erase c2@example.com --whole-messages --yes");
+    let report = test.json(erased_exit(kind), "erase c2@example.com --whole-messages --yes");
+    assert_eq!(report["remaining"], 0);
     assert_eq!((&report["dead_letters"], &report["originals"]), (&json!(39), &json!(1)));
     assert_contains(&test.expect_exit(1, "erase c2@example.com --yes"), &["Nothing matches"]);
 }

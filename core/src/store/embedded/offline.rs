@@ -26,6 +26,7 @@ use super::{swap, wal};
 use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 
+pub use convert::rewrite_store;
 pub use export::Exported;
 pub(super) use export::Exporter;
 #[cfg(unix)]

@@ -59,7 +59,7 @@ fn erasure_of_several_messages_of_a_key_delivers_none_of_them() {
         site.send(Kind::Outbox, &format!("ada-{number}"), "a");
     }
     site.send(Kind::Outbox, "bob-1", "a");
-    site.expect_exit(0, "erase private-ada --cancel-pending --yes");
+    assert_contains(&site.expect_exit(3, "erase private-ada --cancel-pending --yes"), &["Erased:"]);
     until("the other message", || !site.receiver.effects("bob").is_empty());
     assert_eq!(site.receiver.effects(""), ["bob-1"]);
 }

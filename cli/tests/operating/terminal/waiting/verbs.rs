@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::{HOUR, Kind, PRIVATE, Site, jobs, payload, until};
 use crate::harness::StoreKind;
-use crate::terminal::{assert_contains, printed};
+use crate::terminal::{assert_contains, erased_exit, printed};
 
 const KINDS: [Kind; 7] =
     [Kind::Broker, Kind::Job, Kind::JobFromOutbox, Kind::Webhook, Kind::Mqtt, Kind::Outbox, Kind::Endpoint];
@@ -83,6 +83,7 @@ fn expected(kind: Kind, verb: Verb, target: usize) -> (i32, Effect, &'static [&'
             (0, Effect::Destroyed, &["only copy", "destroys", "einmal queue dead-letter", "Cancelled"])
         }
 
+        // The code on an embedded store is that of `erased_exit`.
         (Verb::Erase, _, _) => (0, Effect::Destroyed, &["Erased:", "1 waiting job or message is cancelled"]),
 
         (Verb::Fail | Verb::Release, Outbox | Endpoint, _) => {
@@ -155,6 +156,7 @@ impl<'a> Cell<'a> {
         eprintln!("{}: einmal {line}", self.key);
         let printed = match self.verb {
             Verb::GetPayload => printed(&self.site.run(code, &line)),
+            Verb::Erase => self.site.expect_exit(erased_exit(self.site.deployment.kind), &line),
             _ => self.site.expect_exit(code, &line),
         };
         assert_contains(&printed, texts);

@@ -1,4 +1,4 @@
-//! Converts a store to the compact format, by importing its export into a subdirectory and then [swapping](swap) the files.
+//! Converts or rewrites a store, by importing its export into a subdirectory and then [swapping](swap) the files.
 
 use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
@@ -25,28 +25,32 @@ impl<E: Engine> EmbeddedStore<E> {
     /// Returns an error if the directory has no store of this engine, if the store is open elsewhere or damaged, or
     /// if the copy cannot be written.
     pub fn convert(config: &EmbeddedConfig<E>) -> Result<Option<Imported>, StoreError> {
-        let base = &config.base;
         // Opening the store takes this lock too.
-        let _lock = lock_directory(base)?;
-        match read_metadata(&*super::open(config)?.0)? {
-            MetadataLookup::Valid(StoreFormat::Compact, _) => return Ok(None),
-            MetadataLookup::Valid(StoreFormat::Original, _) => {}
-            MetadataLookup::Empty | MetadataLookup::UnknownFormat => {
-                let detail = "its format version or metadata is missing or not recognized";
-                return Err(base.error(StoreErrorKind::Corrupt, detail));
-            }
+        let _lock = lock_directory(&config.base)?;
+        if stored_format(config)? == StoreFormat::Compact {
+            return Ok(None);
         }
-        let copied = Self::copy(config).map_err(|error| {
-            // If this fails too, the copy is removed when the store is next opened.
-            let _ = swap::clean_up(&base.path);
-            let detail = format!("it was not converted, and keeps its format: {}", error.message());
-            base.error(error.kind(), &detail).with_source(error)
-        })?;
-        swap::commit(&base.path).map_err(|error| swap::error(base, error))?;
-        Ok(Some(copied))
+        let failure = "it was not converted, and keeps its format";
+        Self::replace_with_copy(config, StoreFormat::Compact, failure).map(Some)
     }
 
-    fn copy(config: &EmbeddedConfig<E>) -> Result<Imported, StoreError> {
+    /// The caller holds the directory's lock. `failure` begins the error if the copy cannot be made.
+    fn replace_with_copy(
+        config: &EmbeddedConfig<E>,
+        format: StoreFormat,
+        failure: &str,
+    ) -> Result<Imported, StoreError> {
+        let base = &config.base;
+        let copied = Self::copy(config, format).map_err(|error| {
+            // If this fails too, the copy is removed when the store is next opened.
+            let _ = swap::clean_up(&base.path);
+            base.error(error.kind(), &format!("{failure}: {}", error.message())).with_source(error)
+        })?;
+        swap::commit(&base.path).map_err(|error| swap::error(base, error))?;
+        Ok(copied)
+    }
+
+    fn copy(config: &EmbeddedConfig<E>, format: StoreFormat) -> Result<Imported, StoreError> {
         let io = |error: io::Error| {
             StoreError::new(StoreErrorKind::Unavailable, format!("the copy cannot be written ({error})"))
                 .with_source(error)
@@ -57,7 +61,8 @@ impl<E: Engine> EmbeddedStore<E> {
         swap::prepare(path).map_err(io)?;
         let epoch = journal::read_only(path)?.epoch;
         if locks_out_owner(&path.join(journal::FILE_NAME), copy.path()).map_err(io)? {
-            let message = "its new files would belong to root; convert it as the user that runs the service";
+            let message =
+                "its new files would belong to another user; do this as the user that runs the service";
             return Err(StoreError::new(StoreErrorKind::Misuse, message));
         }
         let (reader, writer) = io::pipe().map_err(io)?;
@@ -68,7 +73,7 @@ impl<E: Engine> EmbeddedStore<E> {
                 .name("einmal-export".into())
                 .spawn_scoped(scope, export)
                 .map_err(io)?;
-            let imported = Self::import(&copy, &mut reader, Incomplete::Refuse);
+            let imported = Self::import_as(&copy, &mut reader, Incomplete::Refuse, format);
             // Let the export finish even if the import has failed, so that an error of the export is always the cause.
             io::copy(&mut reader, &mut io::sink()).map_err(io)?;
             export.join().map_err(|_| StoreError::new(StoreErrorKind::Corrupt, "its export panicked"))??;
@@ -82,11 +87,31 @@ impl<E: Engine> EmbeddedStore<E> {
     }
 }
 
-/// Returns whether root owns `new` but not `old`, as happens under `sudo`.
+/// Replaces the files of a closed store with a copy, which has none of its deleted data. The format stays, because
+/// `max_bytes` means less room in the compact one. This function blocks.
+///
+/// # Errors
+/// Fails like [`EmbeddedStore::convert`], and then loses nothing either.
+pub fn rewrite_store<E: Engine>(config: &EmbeddedConfig<E>) -> Result<(), StoreError> {
+    let _lock = lock_directory(&config.base)?;
+    let format = stored_format(config)?;
+    EmbeddedStore::replace_with_copy(config, format, "it was not rewritten").map(drop)
+}
+
+fn stored_format<E: Engine>(config: &EmbeddedConfig<E>) -> Result<StoreFormat, StoreError> {
+    let (disk, _) = super::open(config)?;
+    let MetadataLookup::Valid(format, _) = read_metadata(&*disk)? else {
+        let detail = "its format version or metadata is missing or not recognized";
+        return Err(config.base.error(StoreErrorKind::Corrupt, detail));
+    };
+    Ok(format)
+}
+
+/// Returns whether the owner of `old` is neither root nor the owner of `new`, as happens under `sudo`.
 #[cfg(unix)]
 fn locks_out_owner(old: &Path, new: &Path) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
-    Ok(new.metadata()?.uid() == 0 && old.metadata()?.uid() != 0)
+    Ok(![0, new.metadata()?.uid()].contains(&old.metadata()?.uid()))
 }
 
 #[cfg(not(unix))]

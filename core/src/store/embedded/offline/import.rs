@@ -70,6 +70,15 @@ impl<E: Engine> EmbeddedStore<E> {
         from: impl Read,
         incomplete: Incomplete,
     ) -> Result<Imported, StoreError> {
+        Self::import_as(config, from, incomplete, StoreFormat::Compact)
+    }
+
+    pub(super) fn import_as(
+        config: &EmbeddedConfig<E>,
+        from: impl Read,
+        incomplete: Incomplete,
+        format: StoreFormat,
+    ) -> Result<Imported, StoreError> {
         let (mut source, header) = ExportReader::begin(from)?;
         let time = StoreTime::begin(config.base.clock.clone());
         let metadata = header.metadata.unwrap_or_else(|| StoreMetadata {
@@ -78,7 +87,7 @@ impl<E: Engine> EmbeddedStore<E> {
             mark: time.mark(),
         });
         let new_store = NewStore::begin(config, |name| name == "lost+found")?;
-        let mut importer = Importer::new::<E>(&*new_store.disk, metadata.mark.store_time);
+        let mut importer = Importer::new::<E>(&*new_store.disk, format, metadata.mark.store_time);
         let summary = loop {
             match source.next()? {
                 Ok(frame) => importer.take(frame)?,
@@ -108,7 +117,7 @@ impl<E: Engine> EmbeddedStore<E> {
                 (removed > 0).then(|| format!("{removed} queue entries that were only partly readable")),
             );
         }
-        new_store.finish(&metadata, &start_markers)?;
+        new_store.finish(format, &metadata, &start_markers)?;
         Ok(Imported { records: summary.records, user_entries: summary.user_entries, missing })
     }
 }
@@ -116,6 +125,7 @@ impl<E: Engine> EmbeddedStore<E> {
 /// Writes the frames of an export to the database in batches, and rebuilds the expiry lists and key counts.
 struct Importer<'a> {
     disk: &'a dyn Database,
+    format: StoreFormat,
     /// Undecodable records are indexed as expiring at this time (now), so that the first purge checks them.
     undecodable_at: Timestamp,
     batch: Batch,
@@ -132,15 +142,16 @@ struct Importer<'a> {
 }
 
 impl<'a> Importer<'a> {
-    fn new<E: Engine>(disk: &'a dyn Database, undecodable_at: Timestamp) -> Self {
+    fn new<E: Engine>(disk: &'a dyn Database, format: StoreFormat, undecodable_at: Timestamp) -> Self {
         Self {
             disk,
+            format,
             undecodable_at,
             batch: Batch::new(),
             bytes: 0,
             due: Vec::new(),
             list_count: 0,
-            periods: periods::applies::<E>(StoreFormat::Compact).then(PeriodChanges::default),
+            periods: periods::applies::<E>(format).then(PeriodChanges::default),
             scopes: HashMap::new(),
             start_markers: Vec::new(),
             totals: ExportSummary::default(),
@@ -154,7 +165,7 @@ impl<'a> Importer<'a> {
                 let key = DedupKey::decode(&key).ok_or_else(|| damaged_error("contains an invalid key"))?;
                 let decoded = chunks::decode(&value);
                 let value = match &decoded {
-                    Some((record, 0)) => chunks::encode_inline(StoreFormat::Compact, record)?,
+                    Some((record, 0)) => chunks::encode_inline(self.format, record)?,
                     _ => value,
                 };
                 let expires_at = decoded.map(|(record, _)| record.expires_at);
@@ -167,7 +178,7 @@ impl<'a> Importer<'a> {
                 if self.totals.records.is_multiple_of(RECORDS_PER_COUNT) {
                     self.apply_with_periods()?;
                 }
-                self.put(encoding::record_key(StoreFormat::Compact, &key), value)
+                self.put(encoding::record_key(self.format, &key), value)
             }
             format::CHUNK => self.put(encoding::chunk_key_from_suffix(&key), value),
             format::QUEUE => self.put(encoding::queue_key_from_suffix(&key), value),
@@ -209,7 +220,7 @@ impl<'a> Importer<'a> {
     fn apply(&mut self) -> Result<(), StoreError> {
         let due = std::mem::take(&mut self.due);
         for (at, list) in
-            encoding::expiry_lists(StoreFormat::Compact, due.iter().map(|(at, key)| (*at, key)).collect())
+            encoding::expiry_lists(self.format, due.iter().map(|(at, key)| (*at, key)).collect())
         {
             self.list_count += 1;
             self.batch.insert(encoding::expiry_key(at, self.list_count), Some(list));

@@ -65,13 +65,14 @@ impl<'a, E: Engine> NewStore<'a, E> {
     /// Writes the metadata and the journal, syncs them, and removes the marker files.
     pub(super) fn finish(
         self,
+        format: StoreFormat,
         metadata: &StoreMetadata,
         start_markers: &[(DedupKey, Record)],
     ) -> Result<(), StoreError> {
         let Self { config, disk } = self;
         let path = &config.base.path;
         let last = Batch::from([
-            (encoding::FORMAT_KEY.to_vec(), Some(vec![StoreFormat::Compact.version()])),
+            (encoding::FORMAT_KEY.to_vec(), Some(vec![format.version()])),
             (encoding::METADATA_KEY.to_vec(), Some(encoding::encode(metadata)?)),
         ]);
         disk.write_durably(changes(&last), encoding::METADATA_KEY)?;

@@ -14,7 +14,7 @@ use crate::store::embedded::engine::Engine;
 use crate::store::embedded::open::{
     MetadataLookup, file_names, lock_directory, open_database, read_metadata, sync_directory,
 };
-use crate::store::embedded::{EmbeddedStore, journal, permissions, wal};
+use crate::store::embedded::{EmbeddedStore, StoreFormat, journal, permissions, wal};
 
 /// The name prefix of the subdirectories that the old files are moved to.
 const ARCHIVE_PREFIX: &str = "einmal.reset.";
@@ -69,7 +69,7 @@ impl<E: Engine> EmbeddedStore<E> {
             metadata.epoch = epoch_from_wall_time(base.clock.wall());
         }
         let old = archive_old_files(&base.path).map_err(|error| creation_error(config, error))?;
-        NewStore::begin(config, survives_reset)?.finish(&metadata, &[])?;
+        NewStore::begin(config, survives_reset)?.finish(StoreFormat::Compact, &metadata, &[])?;
         Ok(Reset { old })
     }
 }
