@@ -166,7 +166,7 @@ impl<P> fmt::Debug for Inbox<P> {
 /// [`inbox_with`].
 ///
 /// These connections don't use the pool's TLS library. They need the feature `tls` (`postgres-tls` in `einmal-app`),
-/// and the start logs the remedy if they are unencrypted while the pool's are encrypted. Unlike sqlx, the store verifies
+/// and must be encrypted if the pool's are, except on loopback. Unlike sqlx, the store verifies
 /// the server's certificate under `sslmode=require`, so a private root certificate needs `sslrootcert` in the pool's URL.
 ///
 /// Handlers run at the pool's default [isolation level](crate::Isolation). To raise it, add
@@ -235,7 +235,7 @@ impl<P: TxPool> Inbox<P> {
     /// # Errors
     /// Fails if the pool connects to a different database, its role lacks a privilege, or its transactions are
     /// read-only or have a higher isolation level than the store's. Also fails if the store has only one connection of
-    /// its own.
+    /// its own, or if its connections to another host are unexpectedly unencrypted while the pool's are encrypted.
     pub async fn new(store: PostgresStore, pool: P) -> Result<Self, StoreError> {
         Self::from_shared_pool(store, Arc::new(pool)).await
     }
@@ -298,7 +298,7 @@ impl<P: TxPool> Inbox<P> {
             .check_single_write(&mut tx)
             .await
             .map_err(|error| inbox.error(None, &explain::<P>(&error)))?;
-        encryption::report(&inbox, tx).await;
+        encryption::check(&inbox, tx).await?;
         let without_pool_check = inbox.clone();
         inbox.store.pool_check = Some(Arc::new(PoolCheck {
             run: Box::new(move || Box::pin(without_pool_check.clone().check_queue())),

@@ -1,8 +1,9 @@
-//! Reports a store whose own connections are unencrypted, while those of the user's pool are encrypted.
+//! Refuses a store whose own connections are unencrypted, while those of the user's pool are encrypted.
 
 use std::io::{Write, stderr};
 
 use einmal::__private::{advisory, log_early};
+use einmal::{StoreError, StoreErrorKind};
 use futures_util::TryFutureExt;
 use tracing::subscriber::NoSubscriber;
 
@@ -15,10 +16,11 @@ use crate::tls::{ENABLE_FEATURE, OWN_ADDRESS};
 const IS_ENCRYPTED: &str = "SELECT 1 FROM pg_stat_ssl WHERE pid = pg_backend_pid() AND ssl";
 const IS_PLAIN: &str = "SELECT NOT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
 
-/// Never fails, because a role or a server may lack `pg_stat_ssl`. It consumes `tx`, which such an error aborts.
-pub(super) async fn report<P: TxPool>(inbox: &Inbox<P>, mut tx: P::Tx) {
+/// Fails only if the server confirms the difference, and never on loopback, because the connections stay on this
+/// machine. A role or a server may lack `pg_stat_ssl`, so this consumes `tx`, which such an error aborts.
+pub(super) async fn check<P: TxPool>(inbox: &Inbox<P>, mut tx: P::Tx) -> Result<(), StoreError> {
     let store = &inbox.store.inner.connections;
-    let Some(cause) = store.plain_text else { return };
+    let Some(cause) = store.plain_text else { return Ok(()) };
     let encrypted = P::execute(&mut tx, IS_ENCRYPTED, &[]).map_err(|error| explain::<P>(&error));
     let encrypted = advisory("encryption", TIME_LIMIT, encrypted).await;
     if encrypted.is_ok() {
@@ -28,20 +30,22 @@ pub(super) async fn report<P: TxPool>(inbox: &Inbox<P>, mut tx: P::Tx) {
     }
     let is_plain = store.value::<bool>(IS_PLAIN).map_err(|failure| failure.error);
     let is_certain = encrypted == Ok(1) && advisory("encryption", TIME_LIMIT, is_plain).await == Ok(true);
-    let Some(message) = message(cause, is_certain, store.pooler) else { return };
+    let Some(message) = message(cause, is_certain, store.pooler) else { return Ok(()) };
     if is_certain && cause != PlainText::Loopback {
-        log_early!(ERROR; "{message}");
-    } else {
-        log_early!(WARN; "{message}");
+        return Err(StoreError::new(StoreErrorKind::Misuse, message));
     }
+    log_early!(WARN; "{message}");
     // A service installs its subscriber only when it runs, after its store was opened.
     if tracing::dispatcher::get_default(|current| current.is::<NoSubscriber>()) {
         let _ = writeln!(stderr(), "warning: {message}");
     }
+    Ok(())
 }
 
 fn message(cause: PlainText, is_certain: bool, has_pooler: bool) -> Option<String> {
     const FOUND: &str = "your pool's connections to PostgreSQL are encrypted, but the store's own are not";
+    const OPT_OUT: &str =
+        "On a trusted network, `sslmode=disable` in the store's address accepts unencrypted connections";
     match cause {
         PlainText::Loopback if is_certain => {
             let feature =
@@ -52,7 +56,7 @@ fn message(cause: PlainText, is_certain: bool, has_pooler: bool) -> Option<Strin
                  certificate>` in `url`. Otherwise, `sslmode=disable` ends this warning"
             ))
         }
-        PlainText::NoFeature if is_certain => Some(format!("{FOUND}: {ENABLE_FEATURE}")),
+        PlainText::NoFeature if is_certain => Some(format!("{FOUND}: {ENABLE_FEATURE}. {OPT_OUT}")),
         // Behind a pooler, the server sees only the pooler's connections.
         PlainText::NoFeature if has_pooler => Some(format!(
             "the store's own connections to the PostgreSQL pooler are not encrypted, even if your pool's are: \
@@ -60,7 +64,7 @@ fn message(cause: PlainText, is_certain: bool, has_pooler: bool) -> Option<Strin
         )),
         PlainText::Fallback if is_certain => Some(format!(
             "{FOUND}, because the server has refused its TLS handshake or its encrypted login: add `sslmode=require` to \
-             the address, which forbids that fallback and shows the cause"
+             the address, which forbids that fallback and shows the cause. {OPT_OUT}"
         )),
         _ => None,
     }

@@ -17,7 +17,8 @@ use crate::common::dedicated;
 
 const REPORT: &str = "are encrypted, but the store's own are not";
 
-/// Starts a server with a self-signed certificate for `localhost`, whose path is returned too.
+/// Starts a server with a self-signed certificate for `localhost`, whose path is returned too. It admits the role
+/// `plain` only without TLS.
 fn server(test: &str, constraints: &str) -> Option<(TempDir, Cluster, String)> {
     let (dir, server) = dedicated::cluster(test)?;
     let [pem, key] = ["server.pem", "server.key"].map(|name| dir.path().join(name).display().to_string());
@@ -29,6 +30,8 @@ fn server(test: &str, constraints: &str) -> Option<(TempDir, Cluster, String)> {
         .unwrap();
     assert!(made.status.success(), "{made:?}");
     Programs::find().unwrap().chown_dir(key.as_ref()).unwrap();
+    let rules = "host all einmal 127.0.0.1/32 trust\nhostnossl all plain 127.0.0.1/32 trust\n";
+    std::fs::write(dir.path().join("data/pg_hba.conf"), rules).unwrap();
     server.start(&["ssl=on", &format!("ssl_cert_file={pem}"), &format!("ssl_key_file={key}")]).unwrap();
     Some((dir, server, pem))
 }
@@ -117,18 +120,36 @@ async fn unencrypted_store_beside_an_encrypted_pool_is_reported_with_a_remedy_th
     let beside_pool =
         async |address: &str| reports(Inbox::new(store(address).await, pool!(sqlx, tunnel, url))).await;
     assert_eq!(beside_pool(&format!("{url}?sslmode=disable")).await, [""; 0]);
-    // With `hostaddr`, the host's name is not resolved.
-    let remote =
-        format!("host=db.test hostaddr=127.0.0.1 port={} dbname=postgres user=einmal", server.port());
-    let lines = beside_pool(&remote).await;
     if cfg!(feature = "tls") {
-        assert_eq!(lines, [""; 0]);
         assert_eq!(beside_pool(&format!("{url}?sslmode=verify-ca&sslrootcert={pem}")).await, [""; 0]);
-    } else {
-        assert!(
-            lines.len() == 1 && lines[0].contains("ERROR") && lines[0].contains("`postgres-tls`"),
-            "{lines:?}"
-        );
+    }
+}
+
+#[tokio::test]
+async fn unencrypted_store_on_another_host_is_refused_beside_an_encrypted_pool() {
+    let test = "unencrypted_store_on_another_host_is_refused_beside_an_encrypted_pool";
+    let Some((_dir, server, _)) = server(test, "CA:FALSE") else { return };
+    let (tunnel, url) = (&tunnel(server.port()), &server.address());
+    let plain_pool = pool!(sqlx, url, url);
+    sqlx::query("CREATE ROLE plain SUPERUSER LOGIN").execute(&plain_pool).await.unwrap();
+    // With `hostaddr`, the host's name is not resolved.
+    let remote = async |login: &str| {
+        store(&format!("host=db.test hostaddr=127.0.0.1 port={} dbname=postgres {login}", server.port()))
+            .await
+    };
+
+    let start = Box::pin(Inbox::new(remote("user=plain").await, pool!(sqlx, tunnel, url)));
+    let error = start.await.map(drop).unwrap_err().to_string();
+    let remedy = if cfg!(feature = "tls") { "`sslmode=require`" } else { "`postgres-tls`" };
+    assert!(error.contains(REPORT) && error.contains(remedy), "{error}");
+    assert!(error.find(remedy) < error.find("`sslmode=disable`"), "{error}");
+
+    assert_eq!(reports(Inbox::new(remote("user=plain").await, plain_pool)).await, [""; 0]);
+    let beside_pool =
+        async |login: &str| reports(Inbox::new(remote(login).await, pool!(sqlx, tunnel, url))).await;
+    assert_eq!(beside_pool("user=plain sslmode=disable").await, [""; 0]);
+    if cfg!(feature = "tls") {
+        assert_eq!(beside_pool("user=einmal").await, [""; 0]);
     }
 }
 
