@@ -4,8 +4,10 @@
 pub(crate) mod api;
 pub(crate) mod declare;
 pub(crate) mod stream;
+mod stream_check;
 pub(crate) mod unreadable;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +33,11 @@ pub(crate) enum Error {
     Denied(String),
     #[error("JetStream does not respond on {0:?}; it is disabled, or the stream is missing or has no leader")]
     NoResponse(String),
+    #[error(
+        "no stream stores {0:?}; create one. If the subject is mapped or imported, or its stream is in another \
+         domain, deny the user `$JS.API.STREAM.NAMES` to skip this check"
+    )]
+    NoStream(String),
     #[error("the message is too large for the server's max_payload or the stream's max_msg_size")]
     TooLarge,
     #[error(
@@ -96,6 +103,8 @@ pub(crate) struct Session {
     ended: watch::Sender<Option<Error>>,
     /// The server reports a denied publish on the connection, and never responds to the request.
     denials: broadcast::Sender<String>,
+    /// The subject filters for which [`require_stream`](Self::require_stream) has passed.
+    passed_filters: std::sync::Mutex<BTreeSet<String>>,
 }
 
 impl Session {
@@ -134,7 +143,7 @@ impl Session {
             Error::Refused(describe(text))
         })?;
         let api_prefix = settings.domain.as_ref().map_or("$JS.API".into(), |name| format!("$JS.{name}.API"));
-        Ok(Self { client, api_prefix, ended, denials })
+        Ok(Self { client, api_prefix, ended, denials, passed_filters: Default::default() })
     }
 
     /// Runs `work`, which publishes to `subject`, until that is denied, the connection is lost or `timeout` passes.

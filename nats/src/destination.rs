@@ -5,8 +5,9 @@ use async_trait::async_trait;
 use einmal::InvalidSetting;
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use tokio::time::Instant;
 
-use crate::client::{Connector, Error};
+use crate::client::{Connector, Content, Error, Session};
 use crate::message::{RESERVED, header};
 use crate::{NatsConnection, subject};
 
@@ -21,8 +22,9 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 /// # Ok::<(), einmal::InvalidSetting>(())
 /// ```
 ///
-/// A missing or full stream delays messages without counting an attempt. A cluster on NATS 2.10 or 2.11 can keep
-/// refusing such a message until the stream's duplicate window has passed.
+/// A missing or full stream delays messages without counting an attempt. Nothing is published while JetStream reports
+/// that no stream stores the subject. A cluster on NATS 2.10 or 2.11 can keep refusing a delayed message until the
+/// stream's duplicate window has passed.
 ///
 /// An oversized message, an invalid header or a `Nats-` header that the stream refuses ends as a dead letter. A
 /// header is also invalid if it has `Nats-` anywhere but at the start of its name, as in `Original-Nats-Msg-Id`, or
@@ -39,6 +41,17 @@ impl NatsDestination {
     /// Returns a builder. `subject` is used for messages without their own [address](Outgoing::address).
     pub fn subject(nats: impl Into<NatsConnection>, subject: impl Into<String>) -> NatsDestinationBuilder {
         NatsDestinationBuilder(nats.into(), subject.into(), DeliveryPolicy::default())
+    }
+
+    async fn publish(&self, session: &Session, subject: &str, content: Content) -> Result<(), Error> {
+        // Stop before the relay does, so that the error names the cause.
+        let deadline = Instant::now() + self.policy.time_limit.mul_f32(0.9);
+        session.require_stream(subject, self.policy.time_limit / 4).await?;
+        let published = session.publish(subject, content, deadline.duration_since(Instant::now())).await;
+        if matches!(published, Err(Error::NoResponse(_))) {
+            session.forget_stream(subject);
+        }
+        published
     }
 }
 
@@ -86,10 +99,8 @@ impl Destination for NatsDestination {
             `Nats-` is reserved for the names of the server's own headers";
         let headers = headers(message).ok_or_else(|| Undelivered::rejected(invalid))?;
         let session = self.connector.publishing_session().await.map_err(Undelivered::down)?;
-        // Stop before the relay does, so that the error names the cause.
-        let timeout = self.policy.time_limit.mul_f32(0.9);
         let payload = message.payload().cloned().unwrap_or_default();
-        session.publish(subject, (headers, payload), timeout).await.map_err(|error| match error {
+        self.publish(&session, subject, (headers, payload)).await.map_err(|error| match error {
             Error::TooLarge => Undelivered::failed(error),
             Error::Api(code, _) if is_bad_header(code) => Undelivered::failed(error),
             // This concerns one ID, so messages with other ordering keys can continue.

@@ -1,12 +1,26 @@
 //! The relay's destination.
 
+use einmal::relay::DeliveryPolicy;
 use einmal::store::queue::ListKind;
-use einmal_nats::NatsDestination;
+use einmal_nats::{NatsConnection, NatsDestination};
 use futures_util::StreamExt;
 use serde_json::json;
 
 use crate::broker_support::relay::{TestRelay, assert_in_order, message, numbered, single_attempt};
-use crate::fixture::{NOT_STORED, Nats, header};
+use crate::fixture::{NOT_STORED, Nats, SECOND, header};
+
+/// The user `sender` may not look up streams.
+const USERS: &str = r#"no_auth_user: admin
+    authorization { users: [
+        { user: admin, password: p }
+        { user: sender, password: p, permissions: { publish: { deny: "$JS.API.STREAM.NAMES" } } }
+    ] }"#;
+
+/// Starts a relay that can't check for a stream, on a server with [`USERS`].
+fn unchecked_relay_to(nats: &Nats, subject: &str) -> TestRelay {
+    let connection = NatsConnection::new(nats.server.address()).login("sender", "p");
+    TestRelay::start(NatsDestination::subject(connection, subject).policy(single_attempt()).build().unwrap())
+}
 
 fn relay_to(nats: &Nats, subject: &str) -> TestRelay {
     TestRelay::start(
@@ -60,10 +74,52 @@ async fn bad_messages_are_dead_lettered_and_a_missing_stream_delays_only_its_mes
 }
 
 #[tokio::test]
-async fn reply_that_stored_nothing_is_not_a_confirmation_and_counts_no_attempt() {
+async fn subscribers_get_no_retries_while_the_subject_has_no_stream() {
     let Some(nats) = Nats::start("").await else { return };
     let mut requests = nats.client.subscribe("plain").await.unwrap();
-    let relay = relay_to(&nats, "plain");
+    // A check that a loaded machine delays for too long would count as unanswered.
+    let policy = DeliveryPolicy { time_limit: 20 * SECOND, ..single_attempt() };
+    let destination = NatsDestination::subject(nats.server.address(), "orders.a").policy(policy);
+    let relay = TestRelay::start(destination.build().unwrap());
+    let ids = relay.send([message().address("plain")]).await;
+    relay.until_error(ListKind::Waiting, &ids[0], "no stream stores").await;
+    nats.client.publish("plain", "marker".into()).await.unwrap();
+    assert_eq!(requests.next().await.unwrap().payload, "marker");
+    nats.create_stream("plain", "plain", json!({})).await;
+    relay.until_sent(1, 0).await;
+    requests.next().await.unwrap();
+
+    // The first publish that is not confirmed reveals a deletion.
+    nats.change("STREAM.DELETE.plain", serde_json::Value::Null).await;
+    let ids = relay.send([message().address("plain")]).await;
+    let reply_to = requests.next().await.unwrap().reply.unwrap();
+    nats.client.publish(reply_to, "{}".into()).await.unwrap();
+    relay.until_error(ListKind::Waiting, &ids[0], "no stream stores").await;
+}
+
+#[tokio::test]
+async fn message_is_published_if_the_check_for_its_stream_is_denied_or_unanswered() {
+    let settings = format!("{USERS}\nmappings {{ mapped: \"orders.a\" }}");
+    let Some(nats) = Nats::start(&settings).await else { return };
+    let denied = unchecked_relay_to(&nats, "mapped");
+    denied.send([message()]).await;
+    denied.until_sent(1, 0).await;
+
+    let _silent_api = nats.client.subscribe("$JS.silent.API.>").await.unwrap();
+    nats.client.flush().await.unwrap();
+    let connection = NatsConnection::new(nats.server.address()).domain("silent");
+    let destination = NatsDestination::subject(connection, "orders.a").policy(single_attempt());
+    let unanswered = TestRelay::start(destination.build().unwrap());
+    unanswered.send([message()]).await;
+    unanswered.until_sent(1, 0).await;
+    assert_eq!(nats.read("orders").await.len(), 2);
+}
+
+#[tokio::test]
+async fn reply_that_stored_nothing_is_not_a_confirmation_and_counts_no_attempt() {
+    let Some(nats) = Nats::start(USERS).await else { return };
+    let mut requests = nats.client.subscribe("plain").await.unwrap();
+    let relay = unchecked_relay_to(&nats, "plain");
     relay.send([message()]).await;
     for reply in NOT_STORED.into_iter().chain([r#"{"stream":"s","seq":7,"duplicate":true}"#]) {
         let request = tokio::select! {
@@ -78,9 +134,9 @@ async fn reply_that_stored_nothing_is_not_a_confirmation_and_counts_no_attempt()
 /// A subscriber sends the errors, because NATS 2.9 ignores these headers.
 #[tokio::test]
 async fn header_that_a_newer_server_refuses_ends_as_a_dead_letter() {
-    let Some(nats) = Nats::start("").await else { return };
+    let Some(nats) = Nats::start(USERS).await else { return };
     let mut requests = nats.client.subscribe("plain").await.unwrap();
-    let relay = relay_to(&nats, "plain");
+    let relay = unchecked_relay_to(&nats, "plain");
     for code in [10168, 10174, 10188, 10227] {
         let ids = relay.send([message()]).await;
         let reply = json!({ "error": { "code": 400, "err_code": code, "description": "disabled" } });
