@@ -151,12 +151,6 @@
 //!
 //! # In an existing application
 //!
-//! Set `default-features = false`, and add the feature `sled` if you use that store.
-//!
-//! The default feature `logs` enables `env-filter` in `tracing-subscriber`, which changes the default level of your own
-//! `tracing_subscriber::fmt::init()` from `info` to `error`. Without `logs`, your program must set a subscriber to see
-//! Einmal's errors.
-//!
 //! TLS, except Kafka's, enables the provider `ring` in rustls. If your program uses `aws-lc-rs`, rustls then has two
 //! providers, and its `builder()` functions panic. Einmal installs no default, so begin `main` with
 //! `let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();`.
@@ -187,7 +181,7 @@
 //! | `admin` | `Service::admin`, the admin page |
 //! | `opentelemetry` | `Service::continue_traces` |
 //! | `testkit` | a manual clock and source, and a store that injects faults |
-//! | `logs` (default) | the plain `tracing` subscriber; turn it off [in an existing application](#in-an-existing-application) |
+//! | `logs` (default) | the plain `tracing` subscriber, if the program has none |
 //!
 //! # Where the rest is
 //!

@@ -1,4 +1,4 @@
-//! Sets up a service's logs, and warns if its errors or the application's own logs would not be seen.
+//! Sets up a service's logs, and warns if its errors would not be seen.
 
 #[cfg(feature = "logs")]
 mod subscriber;
@@ -17,11 +17,6 @@ const NO_SUBSCRIBER: &str = "this program has no `tracing` subscriber, so Einmal
     logged: set one before the service starts, for example with `tracing_subscriber::fmt().init()`";
 const NOT_FORWARDED: &str = "Einmal's errors and dead letters do not reach this program's logger: add the dependency \
     `tracing = { version = \"0.1\", features = [\"log\"] }`";
-#[cfg(feature = "logs")]
-const SILENCED: &str = "this program logs only errors, probably because the feature `logs` of einmal-app enables \
-    `env-filter`, which changes the default of `tracing_subscriber::fmt::init()` from info to error: set \
-    `default-features = false` for einmal-app (and add its feature `sled` if you use that store), or choose a level \
-    with RUST_LOG";
 
 pub(super) fn start(is_json: bool, owner: Owner) {
     let is_installed = owner == Owner::Service && install_subscriber(is_json);
@@ -35,17 +30,12 @@ pub(super) fn start(is_json: bool, owner: Owner) {
     if !tracing::event_enabled!(target: "einmal::worker", Level::ERROR) {
         print_warning(HIDDEN, is_json);
     }
-    #[cfg(feature = "logs")]
-    if std::env::var_os("RUST_LOG").is_none() && subscriber::is_default_with_env_filter() {
-        print_warning(SILENCED, /* is_json */ false);
-    }
 }
 
 #[cfg(feature = "logs")]
 fn install_subscriber(is_json: bool) -> bool {
-    let filter = std::env::var("RUST_LOG").ok();
-    let filter = filter.as_deref().map(einmal::connect::unquoted).filter(|filter| !filter.is_empty());
-    subscriber::install_once(filter, is_json)
+    let filter = std::env::var("RUST_LOG").unwrap_or_default();
+    subscriber::install_once(einmal::connect::unquoted(&filter), is_json)
 }
 
 #[cfg(not(feature = "logs"))]

@@ -6,23 +6,22 @@ use std::time::Duration;
 use einmal::MemoryStore;
 use einmal_app::{Consumer, Jobs, Policy, RateLimit, Service, axum, handler};
 use serde_json::{Value, json};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 use crate::common::listener;
 use crate::http::receiver;
 
-/// Set in the child process, to the name of the service's constructor, and optionally ` after ` a subscriber's.
+/// Set in the child process, to the name of the service's constructor, and optionally ` after filter` for a
+/// subscriber of the program's own.
 const CONSTRUCTOR: &str = "EINMAL_TEST_CONSTRUCTOR";
 
 async fn start_and_stop(constructor: &str) {
     async fn nothing() {}
     let (constructor, subscriber) = constructor.split_once(" after ").unwrap_or((constructor, ""));
-    match subscriber {
-        "init" => tracing_subscriber::fmt::init(),
-        "builder" => tracing_subscriber::fmt().init(),
-        "max level" => tracing_subscriber::fmt().with_max_level(tracing::Level::ERROR).init(),
-        "filter" => tracing_subscriber::fmt().with_env_filter("shop=error").init(),
-        "json" => tracing_subscriber::fmt().json().with_env_filter("error").init(),
-        _ => {}
+    if subscriber == "filter" {
+        let filter = Targets::new().with_target("shop", tracing::Level::ERROR);
+        tracing_subscriber::fmt().finish().with(filter).init();
     }
     let store = MemoryStore::default();
     let jobs = |name: &str| {
@@ -110,19 +109,17 @@ fn mistakes_are_named() {
 }
 
 #[test]
-fn remedy_is_printed_only_if_the_feature_logs_has_probably_silenced_the_application() {
-    for (constructor, variables, expected) in [
-        ("start after init", "OTHER=1", 1),
-        ("builder after init", "OTHER=1", 1),
-        ("start after init", "RUST_LOG=error", 0),
-        ("start after builder", "OTHER=1", 0),
-        ("start after max level", "OTHER=1", 0),
-        ("start after filter", "OTHER=1", 0),
-        ("start after json", "OTHER=1", 0),
-        ("builder", "OTHER=1", 0),
+fn unsupported_directives_of_rust_log_are_named_and_the_others_apply() {
+    for (filter, has_info, has_warning) in [
+        ("", true, false),
+        ("warn,~einmal=info,", true, false),
+        ("info,", true, false),
+        ("warn,einmal=loud", false, true),
+        ("einmal[attempt{id=1}]=debug", true, true),
     ] {
-        let log = log(constructor, variables);
-        assert_eq!(log.matches("`default-features = false`").count(), expected, "{constructor}: {log}");
+        let log = log("builder", &format!("RUST_LOG={filter}"));
+        assert_eq!(log.contains("effective settings"), has_info, "{filter}: {log}");
+        assert_eq!(log.contains("in RUST_LOG is ignored"), has_warning, "{filter}: {log}");
     }
 }
 

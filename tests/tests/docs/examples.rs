@@ -128,7 +128,7 @@ fn readme_and_manual_lead_to_each_recipe() {
     }
 }
 
-/// The feature `logs` would change the level of an application's own logs.
+/// An existing application has its own subscriber, and may not need sled.
 #[test]
 fn examples_of_existing_applications_turn_the_default_features_off() {
     let index = read(&root().join("examples/README.md"));

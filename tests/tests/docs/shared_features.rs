@@ -57,9 +57,8 @@ const ROWS: [(&str, &str); 4] = [
     ),
     (
         "default logs",
-        "tracing-subscriber/ansi tracing-subscriber/env-filter tracing-subscriber/json tracing-subscriber/matchers \
-         tracing-subscriber/nu-ansi-term tracing-subscriber/once_cell tracing-subscriber/serde \
-         tracing-subscriber/serde_json tracing-subscriber/tracing tracing-subscriber/tracing-serde",
+        "tracing-subscriber/ansi tracing-subscriber/json tracing-subscriber/nu-ansi-term tracing-subscriber/serde \
+         tracing-subscriber/serde_json tracing-subscriber/tracing-serde",
     ),
 ];
 
