@@ -17,6 +17,7 @@ use crate::store::embedded::journal::Journal;
 use crate::store::embedded::open::{
     CREATING_MARKER, UNFINISHED_MARKER, file_names, finish_creation, open_database, sync_directory,
 };
+use crate::store::embedded::permissions;
 
 pub(super) struct NewStore<'a, E: Engine> {
     config: &'a EmbeddedConfig<E>,
@@ -31,7 +32,7 @@ impl<'a, E: Engine> NewStore<'a, E> {
     ) -> Result<Self, StoreError> {
         let path = &config.base.path;
         let prepared = || -> io::Result<bool> {
-            fs::create_dir_all(path)?;
+            permissions::create_directory(path)?;
             for name in file_names(path)? {
                 if !is_allowed(&name.to_string_lossy()) {
                     return Ok(false);
@@ -64,13 +65,14 @@ impl<'a, E: Engine> NewStore<'a, E> {
     /// Writes the metadata and the journal, syncs them, and removes the marker files.
     pub(super) fn finish(
         self,
+        format: StoreFormat,
         metadata: &StoreMetadata,
         start_markers: &[(DedupKey, Record)],
     ) -> Result<(), StoreError> {
         let Self { config, disk } = self;
         let path = &config.base.path;
         let last = Batch::from([
-            (encoding::FORMAT_KEY.to_vec(), Some(vec![StoreFormat::Compact.version()])),
+            (encoding::FORMAT_KEY.to_vec(), Some(vec![format.version()])),
             (encoding::METADATA_KEY.to_vec(), Some(encoding::encode(metadata)?)),
         ]);
         disk.write_durably(changes(&last), encoding::METADATA_KEY)?;
