@@ -4,10 +4,8 @@
 pub(crate) mod api;
 pub(crate) mod declare;
 pub(crate) mod stream;
-mod stream_check;
 pub(crate) mod unreadable;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,9 +31,11 @@ pub(crate) enum Error {
     Denied(String),
     #[error("JetStream does not respond on {0:?}; it is disabled, or the stream is missing or has no leader")]
     NoResponse(String),
+    /// Only a publish reports this. Other requests report `NoResponse`.
+    #[error("JetStream does not respond on {0:?}; it is disabled, or the stream is missing or has no leader")]
+    NoSubscriber(String),
     #[error(
-        "no stream stores {0:?}; create one. If the subject is mapped or imported, or its stream is in another \
-         domain, deny the user `$JS.API.STREAM.NAMES` to skip this check"
+        "no stream stores {0:?}, so only its ordinary subscribers would get the message; create a stream for it"
     )]
     NoStream(String),
     #[error("the message is too large for the server's max_payload or the stream's max_msg_size")]
@@ -103,8 +103,6 @@ pub(crate) struct Session {
     ended: watch::Sender<Option<Error>>,
     /// The server reports a denied publish on the connection, and never responds to the request.
     denials: broadcast::Sender<String>,
-    /// The subject filters for which [`require_stream`](Self::require_stream) has passed.
-    passed_filters: std::sync::Mutex<BTreeSet<String>>,
 }
 
 impl Session {
@@ -143,7 +141,7 @@ impl Session {
             Error::Refused(describe(text))
         })?;
         let api_prefix = settings.domain.as_ref().map_or("$JS.API".into(), |name| format!("$JS.{name}.API"));
-        Ok(Self { client, api_prefix, ended, denials, passed_filters: Default::default() })
+        Ok(Self { client, api_prefix, ended, denials })
     }
 
     /// Runs `work`, which publishes to `subject`, until that is denied, the connection is lost or `timeout` passes.
@@ -175,10 +173,17 @@ impl Session {
     }
 
     pub(crate) async fn request(&self, subject: &str, content: Content, timeout: Duration) -> Result<Bytes> {
+        match self.send(subject, content, timeout).await {
+            Err(Error::NoSubscriber(subject)) => Err(Error::NoResponse(subject)),
+            result => result,
+        }
+    }
+
+    async fn send(&self, subject: &str, content: Content, timeout: Duration) -> Result<Bytes> {
         let request = Request::new().headers(content.0).payload(content.1).timeout(None);
         let response = async {
             self.client.send_request(subject.to_owned(), request).await.map_err(|error| match error.kind() {
-                RequestErrorKind::NoResponders => Error::NoResponse(subject.into()),
+                RequestErrorKind::NoResponders => Error::NoSubscriber(subject.into()),
                 RequestErrorKind::MaxPayloadExceeded => Error::TooLarge,
                 _ => Error::lost(),
             })

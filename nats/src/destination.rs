@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::client::{Connector, Content, Error, Session};
 use crate::message::{RESERVED, header};
+use crate::stream_check::StreamCheck;
 use crate::{NatsConnection, subject};
 
 /// The characters that the CloudEvents binding for NATS escapes.
@@ -22,9 +23,8 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 /// # Ok::<(), einmal::InvalidSetting>(())
 /// ```
 ///
-/// A missing or full stream delays messages without counting an attempt. Nothing is published while JetStream reports
-/// that no stream stores the subject. A cluster on NATS 2.10 or 2.11 can keep refusing a delayed message until the
-/// stream's duplicate window has passed.
+/// A missing or full stream delays messages without counting an attempt. A cluster on NATS 2.10 or 2.11 can keep
+/// refusing such a message until the stream's duplicate window has passed.
 ///
 /// An oversized message, an invalid header or a `Nats-` header that the stream refuses ends as a dead letter. A
 /// header is also invalid if it has `Nats-` anywhere but at the start of its name, as in `Original-Nats-Msg-Id`, or
@@ -35,6 +35,7 @@ pub struct NatsDestination {
     connector: Connector,
     subject: String,
     policy: DeliveryPolicy,
+    stream_check: StreamCheck,
 }
 
 impl NatsDestination {
@@ -46,10 +47,14 @@ impl NatsDestination {
     async fn publish(&self, session: &Session, subject: &str, content: Content) -> Result<(), Error> {
         // Stop before the relay does, so that the error names the cause.
         let deadline = Instant::now() + self.policy.time_limit.mul_f32(0.9);
-        session.require_stream(subject, self.policy.time_limit / 4).await?;
+        if self.stream_check.is_stream_missing(session, subject, self.policy.time_limit / 4).await {
+            return Err(Error::NoStream(subject.into()));
+        }
         let published = session.publish(subject, content, deadline.duration_since(Instant::now())).await;
-        if matches!(published, Err(Error::NoResponse(_))) {
-            session.forget_stream(subject);
+        match published {
+            Ok(()) => self.stream_check.record_confirmed(subject),
+            Err(Error::NoResponse(_)) => self.stream_check.record_unconfirmed(subject),
+            Err(_) => {}
         }
         published
     }
@@ -74,7 +79,8 @@ impl NatsDestinationBuilder {
         let Self(connection, subject, policy) = self;
         subject::check("subject", &subject)?;
         policy.check()?;
-        Ok(NatsDestination { connector: Connector::new(connection.checked()?), subject, policy })
+        let connector = Connector::new(connection.checked()?);
+        Ok(NatsDestination { connector, subject, policy, stream_check: StreamCheck::default() })
     }
 }
 

@@ -33,6 +33,7 @@ mod message;
 mod position;
 mod progress;
 mod source;
+mod stream_check;
 mod subject;
 mod worker;
 

@@ -88,8 +88,8 @@ async fn store_request(
     match jobs.enqueue(job.compared_by(Some(fingerprint))).await {
         Ok(Enqueued::New) => Ok(None),
         Ok(Enqueued::Known(status)) => Ok(Some(status)),
-        Ok(Enqueued::InProgress) => Err(problem::in_progress(acceptor.settings.retry_after)),
-        Ok(Enqueued::Conflict) => {
+        Err(JobError::InProgress(_)) => Err(problem::in_progress(acceptor.settings.retry_after)),
+        Err(JobError::Conflict(_)) => {
             tracing::warn!(%key, "idempotency key reused with a different request");
             Err(problem::key_reused())
         }

@@ -94,7 +94,7 @@ impl Session {
 
     /// Publishes a message, and waits until a stream has stored it. A reply from an ordinary subscriber is an error.
     pub(crate) async fn publish(&self, subject: &str, message: Content, timeout: Duration) -> Result<()> {
-        let ack = parse(subject, &self.request(subject, message, timeout).await?)?;
+        let ack = parse(subject, &self.send(subject, message, timeout).await?)?;
         let stream = ack.get("stream").and_then(Value::as_str).filter(|name| !name.is_empty());
         match stream.and(ack.get("seq")).and_then(Value::as_u64) {
             Some(1..) => Ok(()),

@@ -77,42 +77,30 @@ async fn bad_messages_are_dead_lettered_and_a_missing_stream_delays_only_its_mes
 async fn subscribers_get_no_retries_while_the_subject_has_no_stream() {
     let Some(nats) = Nats::start("").await else { return };
     let mut requests = nats.client.subscribe("plain").await.unwrap();
+    nats.client.flush().await.unwrap();
     // A check that a loaded machine delays for too long would count as unanswered.
     let policy = DeliveryPolicy { time_limit: 20 * SECOND, ..single_attempt() };
     let destination = NatsDestination::subject(nats.server.address(), "orders.a").policy(policy);
     let relay = TestRelay::start(destination.build().unwrap());
     let ids = relay.send([message().address("plain")]).await;
+    // This reply only saves the wait for the timeout.
+    let reply_to = requests.next().await.unwrap().reply.unwrap();
+    nats.client.publish(reply_to, "{}".into()).await.unwrap();
     relay.until_error(ListKind::Waiting, &ids[0], "no stream stores").await;
     nats.client.publish("plain", "marker".into()).await.unwrap();
     assert_eq!(requests.next().await.unwrap().payload, "marker");
     nats.create_stream("plain", "plain", json!({})).await;
     relay.until_sent(1, 0).await;
-    requests.next().await.unwrap();
-
-    // The first publish that is not confirmed reveals a deletion.
-    nats.change("STREAM.DELETE.plain", serde_json::Value::Null).await;
-    let ids = relay.send([message().address("plain")]).await;
-    let reply_to = requests.next().await.unwrap().reply.unwrap();
-    nats.client.publish(reply_to, "{}".into()).await.unwrap();
-    relay.until_error(ListKind::Waiting, &ids[0], "no stream stores").await;
 }
 
+/// JetStream's API knows no stream for such a subject.
 #[tokio::test]
-async fn message_is_published_if_the_check_for_its_stream_is_denied_or_unanswered() {
-    let settings = format!("{USERS}\nmappings {{ mapped: \"orders.a\" }}");
-    let Some(nats) = Nats::start(&settings).await else { return };
-    let denied = unchecked_relay_to(&nats, "mapped");
-    denied.send([message()]).await;
-    denied.until_sent(1, 0).await;
-
-    let _silent_api = nats.client.subscribe("$JS.silent.API.>").await.unwrap();
-    nats.client.flush().await.unwrap();
-    let connection = NatsConnection::new(nats.server.address()).domain("silent");
-    let destination = NatsDestination::subject(connection, "orders.a").policy(single_attempt());
-    let unanswered = TestRelay::start(destination.build().unwrap());
-    unanswered.send([message()]).await;
-    unanswered.until_sent(1, 0).await;
-    assert_eq!(nats.read("orders").await.len(), 2);
+async fn message_is_published_to_a_mapped_subject() {
+    let Some(nats) = Nats::start("mappings { mapped: \"orders.a\" }").await else { return };
+    let relay = relay_to(&nats, "mapped");
+    relay.send([message()]).await;
+    relay.until_sent(1, 0).await;
+    assert_eq!(nats.read("orders").await.len(), 1);
 }
 
 #[tokio::test]

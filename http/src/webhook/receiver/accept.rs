@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use einmal::__private::enqueue_events;
 use einmal::__private::log_repeated;
-use einmal::jobs::{Enqueued, Job, JobDecoder, Jobs, MAX_JOB};
+use einmal::jobs::{Job, JobDecoder, JobError, Jobs, MAX_JOB};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,
     Scope, Unsettled,
@@ -92,9 +92,11 @@ impl Admission {
                 endpoint = %endpoint.position, first, events = identified.len(), %error, "cannot store a webhook");
             problem::from_job_error(&error)
         })?;
-        let is_in_progress = results.contains(&Enqueued::InProgress);
-        for ((id, event), _) in
-            identified.into_iter().zip(results).filter(|(_, result)| *result == Enqueued::Conflict)
+        let is_in_progress = results.iter().any(|result| matches!(result, Err(JobError::InProgress(_))));
+        for ((id, event), _) in identified
+            .into_iter()
+            .zip(results)
+            .filter(|(_, result)| matches!(result, Err(JobError::Conflict(_))))
         {
             endpoint.unusable.record("its ID was already used for a message with different content");
             dead_letters.push(

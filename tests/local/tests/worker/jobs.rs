@@ -102,7 +102,7 @@ async fn duplicate_job_runs_once_and_different_content_is_a_conflict() {
     let _job_worker = fixture.start_gated();
     fixture.journal.wait_count("run a", 1).await;
     assert!(matches!(fixture.enqueue("a").await, Enqueued::Known(Status::Open { .. })), "during the run");
-    assert_eq!(fixture.jobs.enqueue(Job::new("a", "other")).await.unwrap(), Enqueued::Conflict);
+    assert!(matches!(fixture.jobs.enqueue(Job::new("a", "other")).await, Err(JobError::Conflict(_))));
     fixture.gates.open("a");
     assert!(matches!(with_timeout(fixture.jobs.wait("a", DAY)).await.unwrap(), Some(Status::Done(_))));
     assert!(is_queue_empty(&fixture.store).await, "the entry is removed with the outcome");

@@ -263,5 +263,5 @@ async fn duplicate_of_a_redriven_job_is_no_conflict_under_the_rule_of_its_produc
     let _ = store.forget(dead.key.as_ref().unwrap()).await.unwrap();
     assert!(jobs.redrive(&dead).await.unwrap());
     assert!(matches!(jobs.enqueue(job("apple")).await.unwrap(), Enqueued::Known(_)));
-    assert!(matches!(jobs.enqueue(Job::new("1", "pear")).await.unwrap(), Enqueued::Conflict));
+    assert!(matches!(jobs.enqueue(Job::new("1", "pear")).await, Err(JobError::Conflict(_))));
 }

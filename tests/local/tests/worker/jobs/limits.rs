@@ -24,7 +24,7 @@ async fn full_queue_refuses_batches_with_new_jobs_but_still_recognizes_known_job
             )
         );
         assert!(matches!(jobs.enqueue(job(0)).await.unwrap(), Enqueued::Known(_)));
-        assert_eq!(jobs.enqueue(Job::new("0", "other")).await.unwrap(), Enqueued::Conflict);
+        assert!(matches!(jobs.enqueue(Job::new("0", "other")).await, Err(JobError::Conflict(_))));
 
         let _job_worker = fixture.start_gated();
         fixture.wait_until_queue_is_empty().await;
@@ -42,7 +42,7 @@ async fn key_claimed_outside_the_queue_is_not_reported_as_accepted() {
     )
     .unwrap();
     let work = async || {
-        assert_eq!(fixture.enqueue("a").await, Enqueued::InProgress);
+        assert!(matches!(fixture.jobs.enqueue(Job::new("a", "a")).await, Err(JobError::InProgress(_))));
         Err::<(), _>("it fails")
     };
     assert!(!matches!(idempotent.run(&key("a"), None, work).await, Ok(Answer::Ran(()))));

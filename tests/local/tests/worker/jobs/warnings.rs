@@ -220,7 +220,7 @@ async fn reused_job_id_is_logged_without_its_payload_and_a_duplicate_is_not() {
     }
     site.assert_silent("jobs:reused");
     let jobs = site.jobs("reused");
-    assert_eq!(jobs.enqueue(job("first", "SECRET")).await.unwrap(), Enqueued::Conflict);
+    assert!(matches!(jobs.enqueue(job("first", "SECRET")).await, Err(JobError::Conflict(_))));
     jobs.enqueue_all([job("third", "a"), job("second", "SECRET")]).await.unwrap();
     let logged = |part| site.count(&["jobs:reused", "different content", part]);
     assert_eq!(["first", "second", "third", "SECRET"].map(logged), [1, 1, 0, 0]);
