@@ -75,7 +75,7 @@ pub use crate::flow::execution::rebuild::{Log, LogBounds, LogProgress};
 pub use crate::flow::outcome::retries::DurableRetries;
 pub use crate::health::{Health, HealthCell};
 #[doc(hidden)]
-pub use crate::health::{HealthIssue, IssueKind, QueueIssueKind};
+pub use crate::health::{HealthIssue, IssueKind, IssueText, QueueIssueKind};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 #[doc(hidden)]
 pub use builder::{Overrides, log_settings};

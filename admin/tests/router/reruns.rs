@@ -1,6 +1,6 @@
 //! Tests the requests by which Force and Forget let a transactional step write again.
 
-use einmal::operator::Operator;
+use einmal::operator::{Decision, Operator};
 use einmal::{DedupStore, MemoryStore};
 use einmal_test_support::hooks::{Hooked, Hooks};
 
@@ -10,7 +10,7 @@ use crate::fixture::{Fixture, confirm, key, open};
 async fn force_and_forget_warn_when_they_drop_a_request() {
     let fixture = Fixture::new().await;
     for number in 0..10_000 {
-        fixture.operator.prepare_step_reset(&key(&number.to_string())).await.unwrap();
+        fixture.operator.prepare_step_reset(&key(&number.to_string()), Decision::Forget).await.unwrap();
     }
     for action in ["force", "forget"] {
         fixture.complete(action).await;

@@ -27,6 +27,7 @@ mod own_loop;
 mod poisoned;
 mod pool;
 mod rollout;
+mod secrets;
 mod settings;
 mod skip_rate;
 mod steps;

@@ -60,7 +60,7 @@ async fn assert_retention_starts_at_the_outcome<S: TransactionalStore<Tx: Sql> +
     let jobs = Jobs::builder(store.clone(), kind).build().unwrap();
     let ids = Vec::from_iter((0..20).map(|number| format!("{kind}-{number}")));
     let enqueue = async || jobs.enqueue_all(ids.iter().map(|id| Job::new(id, ""))).await.unwrap();
-    assert!(enqueue().await.iter().all(|response| *response == Enqueued::New));
+    assert!(enqueue().await.iter().all(|response| matches!(response, Ok(Enqueued::New))));
     ledger.schema.advance(10 * RETENTION).await;
 
     let policy = Policy::builder().retention(RETENTION).batch(100, Duration::ZERO);
@@ -84,7 +84,7 @@ async fn assert_retention_starts_at_the_outcome<S: TransactionalStore<Tx: Sql> +
         enqueue()
             .await
             .iter()
-            .all(|response| matches!(response, Enqueued::Known(status) if !status.is_open()))
+            .all(|response| matches!(response, Ok(Enqueued::Known(status)) if !status.is_open()))
     );
 
     // The purge finds records by a separate column, `look_at`, which must have been updated too.

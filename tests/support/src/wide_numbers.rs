@@ -1,7 +1,7 @@
 //! Checks that a store compares all digits of JSON numbers that an `f64` cannot hold.
 
 use einmal::claim::{ClaimAnswer, ClaimRequest, Token};
-use einmal::jobs::{Enqueued, Job, Jobs};
+use einmal::jobs::{Job, JobError, Jobs};
 use einmal::{DedupKey, DedupStore, DedupStoreExt, Fingerprint, MessageId, Policy, Scope};
 
 pub const ACCOUNT: &str = r#"{"account":1234567890123456789,"n":1}"#;
@@ -63,7 +63,7 @@ pub async fn assert_compares_exactly(store: impl DedupStore + Clone) {
         let job = |text| Job::new(case.to_string(), "").compared_by(Some(json(text)));
         let _ = jobs.enqueue(job(stored)).await.unwrap();
         assert_eq!(
-            jobs.enqueue(job(duplicate)).await.unwrap() == Enqueued::Conflict,
+            matches!(jobs.enqueue(job(duplicate)).await, Err(JobError::Conflict(_))),
             conflicts,
             "job {case}"
         );

@@ -26,6 +26,7 @@ mod rebuild;
 mod retries;
 mod routing_keys;
 mod send_futures;
+mod sent_jobs;
 mod settings;
 mod wide_numbers;
 mod without_ids;

@@ -230,3 +230,17 @@ proptest::proptest! {
         proptest::prop_assert_eq!(Pattern::new(&text).group.is_empty(), text.is_empty());
     }
 }
+
+#[test]
+fn masked_error_keeps_its_group() {
+    for error in [
+        "error sending request for url (https://api.example.com/v1/mail?key=sk_live_51Hx&to=ada): timed out",
+        "GET /search?q=shoes, status 502",
+        "can't connect to postgres://shop:hunter2@db.example.com/shop",
+        "https://8f3a9c1d@sentry.example.com/42 responded with 429",
+    ] {
+        let masked = ErrorChain::from_display(error).shortened();
+        assert_ne!(masked, error);
+        assert_eq!(Pattern::new(&masked).group, Pattern::new(error).group);
+    }
+}

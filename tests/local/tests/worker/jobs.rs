@@ -4,6 +4,7 @@
 mod amend;
 mod embedded_stores;
 mod limits;
+mod sent;
 mod warnings;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

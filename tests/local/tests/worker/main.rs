@@ -44,6 +44,7 @@ mod operators;
 mod ordering_keys;
 mod origins;
 mod outbox;
+mod outbox_ids;
 mod pause_and_rate;
 mod payload_json;
 mod producer;

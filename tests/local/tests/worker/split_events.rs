@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use einmal::format::{Decoded, Format, JsonArray, Undecoded, async_trait};
-use einmal::jobs::{Enqueued, Job, Jobs};
+use einmal::jobs::{Enqueued, Job, JobError, Jobs};
 use einmal::operator::{Actor, DeadLetterInfo, Filter, Operator, RedriveOptions};
 use einmal::store::queue::{Entry, EntryId, ListKind, Listed, QueueName, Take, Verdict};
 use einmal::worker::{DurableRetries, Lanes};

@@ -12,7 +12,8 @@ async fn cancelled_jobs_free_their_capacity_immediately_and_keep_their_ids() {
     let jobs = jobs.bound(Bound { messages: 100, ..Bound::default() }).build().unwrap();
     let reminder = |id: u32| Job::new(id.to_string(), "").after(30 * DAY);
     for ids in [0..100, 100..200] {
-        assert_eq!(jobs.enqueue_all(ids.clone().map(reminder)).await.unwrap(), vec![Enqueued::New; 100]);
+        let results = jobs.enqueue_all(ids.clone().map(reminder)).await.unwrap();
+        assert_eq!(Vec::from_iter(results.into_iter().map(Result::unwrap)), vec![Enqueued::New; 100]);
         assert!(jobs.enqueue(reminder(999)).await.is_err());
         for id in ids {
             jobs.cancel(&id.to_string()).await.unwrap();
@@ -50,15 +51,16 @@ async fn rescheduled_job_runs_once_at_its_new_time() {
 async fn equal_json_values_are_duplicates_and_fingerprints_of_bytes_still_match() {
     let fixture = Fixture::new();
     let enqueue = async |job| fixture.jobs.enqueue(job).await.unwrap();
+    let is_conflict = async |job| matches!(fixture.jobs.enqueue(job).await, Err(JobError::Conflict(_)));
     let map = |len: u32| HashMap::<_, _>::from_iter((0..len).map(|key| (key, key)));
     assert_eq!(enqueue(Job::json("new", &map(50)).unwrap()).await, Enqueued::New);
     assert!(matches!(enqueue(Job::json("new", &map(50)).unwrap()).await, Enqueued::Known(_)));
-    assert_eq!(enqueue(Job::json("new", &map(51)).unwrap()).await, Enqueued::Conflict);
-    assert_eq!(enqueue(Job::new("new", "{}")).await, Enqueued::Conflict);
+    assert!(is_conflict(Job::json("new", &map(51)).unwrap()).await);
+    assert!(is_conflict(Job::new("new", "{}")).await);
 
     // This is what `Job::json` stored in earlier versions.
     let stored = map(50);
     assert_eq!(enqueue(Job::new("old", serde_json::to_vec(&stored).unwrap())).await, Enqueued::New);
     assert!(matches!(enqueue(Job::json("old", &stored).unwrap()).await, Enqueued::Known(_)));
-    assert_eq!(enqueue(Job::json("old", &map(51)).unwrap()).await, Enqueued::Conflict);
+    assert!(is_conflict(Job::json("old", &map(51)).unwrap()).await);
 }

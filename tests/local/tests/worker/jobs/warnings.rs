@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use einmal::claim::Token;
-use einmal::jobs::{Enqueued, Job, Jobs};
+use einmal::jobs::{Enqueued, Job, JobError, Jobs};
 use einmal::operator::{Actor, Operator};
 use einmal::outbox::{Message, Outbox, Producer};
 use einmal::relay::Relay;
@@ -211,7 +211,7 @@ async fn embedded_stores_report_the_age_of_an_overdue_job() {
 }
 
 #[tokio::test]
-async fn reused_job_id_is_logged_without_its_payload_and_a_duplicate_is_not() {
+async fn reused_job_id_is_an_error_without_its_payload_and_a_duplicate_is_not() {
     let site = Site::new();
     let job = |id: &str, payload: &'static str| Job::new(id, payload);
     // Each handle stands for another start of the program.
@@ -220,8 +220,10 @@ async fn reused_job_id_is_logged_without_its_payload_and_a_duplicate_is_not() {
     }
     site.assert_silent("jobs:reused");
     let jobs = site.jobs("reused");
-    assert!(matches!(jobs.enqueue(job("first", "SECRET")).await, Err(JobError::Conflict(_))));
-    jobs.enqueue_all([job("third", "a"), job("second", "SECRET")]).await.unwrap();
+    let error = jobs.enqueue(job("first", "SECRET")).await.unwrap_err().to_string();
+    assert!(error.contains("first") && error.contains("its own ID") && !error.contains("SECRET"), "{error}");
+    let results = jobs.enqueue_all([job("third", "a"), job("second", "SECRET")]).await.unwrap();
+    assert!(matches!(results[..], [Ok(Enqueued::New), Err(JobError::Conflict(_))]), "{results:?}");
     let logged = |part| site.count(&["jobs:reused", "different content", part]);
-    assert_eq!(["first", "second", "third", "SECRET"].map(logged), [1, 1, 0, 0]);
+    assert_eq!(["first", "second", "third", "SECRET"].map(logged), [0, 1, 0, 0]);
 }

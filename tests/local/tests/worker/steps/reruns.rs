@@ -42,7 +42,7 @@ async fn dropped_rerun_request_is_reported_until_its_retention_ends() {
     }
     // The last of these drops the request for "expired", whose step writes again without it.
     for number in 0..9999 {
-        operator.prepare_step_reset(&key(&number.to_string())).await.unwrap();
+        operator.prepare_step_reset(&key(&number.to_string()), Decision::Forget).await.unwrap();
     }
     assert!(warnings.lock().unwrap().is_empty());
     deliver("expired").await;
