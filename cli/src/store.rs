@@ -42,6 +42,8 @@ pub(crate) struct Store {
     pub(crate) directory: Option<&'static Path>,
     /// Why the user can't change the store, if that is so.
     read_only_reason: Option<String>,
+    /// The embedded store, while this process has opened its files directly.
+    pub(crate) files: Option<Box<dyn einmal::DedupStore>>,
     /// Closes the embedded store, if this process has opened its files directly.
     close_files: Option<directory::CloseFuture>,
 }
@@ -93,6 +95,7 @@ impl Store {
             name: crate::text::sanitize(name),
             directory: None,
             read_only_reason: None,
+            files: None,
             close_files: None,
         }
     }

@@ -109,6 +109,12 @@ async fn erase_from_files<E: Engine>(format: StoreFormat) {
         let ClaimAnswer::Acquired(claim) = store.claim(request(id)).await.unwrap() else { panic!() };
         store.complete(&claim, Some(Bytes::from_static(result.as_bytes()))).await.unwrap();
     }
+    let mut short_lived = request("expired");
+    short_lived.rules.retention = std::time::Duration::from_secs(1);
+    let ClaimAnswer::Acquired(claim) = store.claim(short_lived).await.unwrap() else { panic!() };
+    store.complete(&claim, Some(Bytes::from_static(b"ada@example.com"))).await.unwrap();
+    let is_expired = async || einmal::DedupStore::get(&store, &claim.key).await.unwrap().is_none();
+    einmal_services::wait::until_async("the expiry", std::time::Duration::from_secs(60), is_expired).await;
     store.close().await.unwrap();
 
     erase(0, "ada@example.com");

@@ -19,7 +19,8 @@ use crate::route::Route;
 impl IdempotencyLayerBuilder {
     /// Lets handlers send messages through an outbox.
     ///
-    /// Each request whose [method](Self::methods) is deduplicated gets a [`Sender`] extension. With axum, add an
+    /// Each request whose [method](Self::methods) requires a key, and each deduplicated PUT or DELETE, gets a [`Sender`]
+    /// extension. With axum, add an
     /// `Extension<Sender>` argument to the handler. The request's `traceparent` is propagated to the messages.
     ///
     /// Messages are stored in one write with the response and any [`Inbox`](crate::Inbox) writes. They are discarded

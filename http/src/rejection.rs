@@ -10,32 +10,37 @@ use http_body::Body as _;
 use crate::body::Body;
 use crate::writes::Writes;
 
-/// How the rejections of axum's extractors begin. Einmal's `Json` has the rejections of axum's.
-const TEXTS: [&str; 17] = [
-    "Expected request with `Content-Type: application/json`",
-    "Failed to buffer the request body",
-    "Failed to deserialize form",
-    "Failed to deserialize query string",
-    "Failed to deserialize the JSON body into the target type",
-    "Failed to parse the request body as JSON",
-    "Form requests must have `Content-Type: application/x-www-form-urlencoded`",
-    "Invalid URL: ",
-    "Invalid UTF-8 in `",
-    "Invalid `boundary` for `multipart/form-data` request",
-    "Missing request extension",
-    "No matched path found",
-    "No paths parameters found for matched route",
-    "Request body didn't contain valid UTF-8",
-    "The matched route is not nested",
-    "Unsupported type `",
-    "Wrong number of path arguments for `Path`",
+/// The statuses of axum's rejections, and how their texts begin. Einmal's `Json` has the rejections of axum's.
+const REJECTIONS: [(u16, &str); 22] = [
+    (415, "Expected request with `Content-Type: application/json`"),
+    (400, "Failed to buffer the request body"),
+    (413, "Failed to buffer the request body"),
+    (400, "Failed to deserialize form"),
+    (422, "Failed to deserialize form body"),
+    (400, "Failed to deserialize query string"),
+    (422, "Failed to deserialize the JSON body into the target type"),
+    (400, "Failed to parse the request body as JSON"),
+    (415, "Form requests must have `Content-Type: application/x-www-form-urlencoded`"),
+    (400, "Invalid URL: Cannot parse "),
+    (400, "Invalid URL: Invalid UTF-8 in `"),
+    (400, "Invalid URL: missing field `"),
+    (400, "Invalid URL: unknown variant `"),
+    (400, "Invalid UTF-8 in `"),
+    (400, "Invalid `boundary` for `multipart/form-data` request"),
+    (500, "Missing request extension"),
+    (500, "No matched path found"),
+    (500, "No paths parameters found for matched route"),
+    (400, "Request body didn't contain valid UTF-8"),
+    (500, "The matched route is not nested"),
+    (500, "Unsupported type `"),
+    (500, "Wrong number of path arguments for `Path`"),
 ];
 
 /// Returns whether a buffered response comes from one of axum's extractors, or from a route that lacks the method.
 pub(crate) fn is_rejection<R: http_body::Body<Data = Bytes>>(response: &Response<Body<R>>) -> bool {
     let status = response.status();
-    // Only a handler can ask for a commit.
-    if status.as_u16() < 400 || response.extensions().get() == Some(&Writes::Commit) {
+    // Only a handler decides about its writes.
+    if status.as_u16() < 400 || response.extensions().get::<Writes>().is_some() {
         return false;
     }
     let body = response.body();
@@ -44,5 +49,5 @@ pub(crate) fn is_rejection<R: http_body::Body<Data = Bytes>>(response: &Response
     };
     let content_type = response.headers().get(header::CONTENT_TYPE);
     content_type.is_some_and(|value| value == "text/plain; charset=utf-8")
-        && TEXTS.iter().any(|start| text.starts_with(start.as_bytes()))
+        && REJECTIONS.iter().any(|(code, start)| status == *code && text.starts_with(start.as_bytes()))
 }

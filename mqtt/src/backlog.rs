@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use einmal::jobs::JobIntake;
-use einmal::worker::IssueKind;
+use einmal::worker::{IssueKind, IssueText};
 use einmal::{Backoff, Delivery, Unsettled};
 use rumqttc::QoS;
 use tokio::sync::OwnedSemaphorePermit;
@@ -81,9 +81,8 @@ pub(crate) async fn store(
             }
             Err(error) if error.is_fatal() => return Err(error),
             Err(error) => {
-                issue.degrade(format!(
-                    "MQTT messages can't be stored and are not acknowledged, so the broker may now drop messages: {error}"
-                ));
+                let problem = "MQTT messages can't be stored and are not acknowledged, so the broker may now drop messages: ";
+                issue.degrade(IssueText::from(problem).then(&error));
                 // A store that is almost full may still have room for a smaller write.
                 (limit, failures) = (1, failures.saturating_add(1));
                 sleep(BACKOFF.ceiling(failures)).await;

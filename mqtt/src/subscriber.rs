@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::worker::{HealthCell, IssueKind, IssueText};
 use einmal::{Backoff, Origin};
 use rumqttc::{ConnAck, DisconnectReasonCode, Packet, PubAck, PubComp, PubRec, Publish, QoS, SubAck};
 use tokio::sync::Semaphore;
@@ -242,21 +242,22 @@ impl<'a> Subscriber<'a> {
         let topic = delivery.position().source();
         if qos == QoS::AtMostOnce && !matches!(action, Action::Skip) {
             self.notice(IssueKind::MqttQos, || {
-                format!("a message on {topic:?} arrived with QoS 0, and any outage loses such messages: publish with QoS 1")
+                message_on(topic)
+                    .then(" arrived with QoS 0, and any outage loses such messages: publish with QoS 1")
             });
         }
         if !self.config.filters.iter().any(|filter| topic::may_match(filter, topic)) {
             self.notice(IssueKind::MqttSubscription, || {
-                format!(
-                    "a message on {topic:?} is handled although it matches no filter, because the session has an older \
-                     filter: pass that one to `unsubscribe`"
+                message_on(topic).then(
+                    " is handled although it matches no filter, because the session has an older \
+                     filter: pass that one to `unsubscribe`",
                 )
             });
         }
         Received { delivery, action, receipt: (qos, packet_id), acks: acks.clone() }
     }
 
-    fn notice(&mut self, kind: IssueKind, reason: impl FnOnce() -> String) {
+    fn notice<T: Into<IssueText>>(&mut self, kind: IssueKind, reason: impl FnOnce() -> T) {
         if self.notices.insert(kind, Instant::now() + NOTICE_PERIOD).is_none() {
             self.health.issue(kind).degrade(reason());
         }
@@ -276,4 +277,9 @@ fn acknowledge(link: &mut Link, (qos, packet_id): Receipt) -> Result<(), Error> 
         // The session may come from a program that subscribed with QoS 2.
         QoS::ExactlyOnce => link.send(&Packet::PubRec(PubRec::new(packet_id, None))),
     }
+}
+
+/// Probes omit the topic, because its publisher chooses it.
+fn message_on(topic: &str) -> IssueText {
+    IssueText::from("a message").then_detail(format_args!(" on {topic:?}"))
 }

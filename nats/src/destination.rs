@@ -1,5 +1,7 @@
 //! [`NatsDestination`], through which a relay publishes outbox messages to a stream.
 
+use std::time::Duration;
+
 use async_nats::HeaderMap;
 use async_trait::async_trait;
 use einmal::InvalidSetting;
@@ -52,7 +54,10 @@ impl NatsDestination {
         }
         let published = session.publish(subject, content, deadline.duration_since(Instant::now())).await;
         match published {
-            Ok(()) => self.stream_check.record_confirmed(subject),
+            Ok(()) => {
+                let limit = deadline.duration_since(Instant::now()).min(Duration::from_secs(1));
+                self.stream_check.record_confirmed(session, subject, limit).await;
+            }
             Err(Error::NoResponse(_)) => self.stream_check.record_unconfirmed(subject),
             Err(_) => {}
         }

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use einmal::__private::advisory;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::client::Session;
@@ -19,6 +20,8 @@ const TRIAL_INTERVAL: Duration = Duration::from_secs(300);
 pub(crate) struct StreamCheck {
     /// The time of each subject's last publish, if that had a subscriber but no confirmation.
     unconfirmed: Mutex<BTreeMap<String, Instant>>,
+    /// Whether the API has shown the stream that confirmed the first message. If not, the check proves nothing.
+    sees_streams: OnceCell<bool>,
 }
 
 impl StreamCheck {
@@ -29,7 +32,9 @@ impl StreamCheck {
     /// Returns `false` if the check is denied, or unanswered within `limit`.
     pub(crate) async fn is_stream_missing(&self, session: &Session, subject: &str, limit: Duration) -> bool {
         let is_suspect = self.unconfirmed().get(subject).is_some_and(|at| at.elapsed() < TRIAL_INTERVAL);
-        is_suspect && matches!(advisory("stream", limit, session.stream_for(subject)).await, Ok(None))
+        is_suspect
+            && self.sees_streams.get() != Some(&false)
+            && finds_no_stream(session, subject, limit).await
     }
 
     pub(crate) fn record_unconfirmed(&self, subject: &str) {
@@ -38,7 +43,12 @@ impl StreamCheck {
         unconfirmed.insert(subject.to_owned(), Instant::now());
     }
 
-    pub(crate) fn record_confirmed(&self, subject: &str) {
+    pub(crate) async fn record_confirmed(&self, session: &Session, subject: &str, limit: Duration) {
         self.unconfirmed().remove(subject);
+        self.sees_streams.get_or_init(async || !finds_no_stream(session, subject, limit).await).await;
     }
+}
+
+async fn finds_no_stream(session: &Session, subject: &str, limit: Duration) -> bool {
+    matches!(advisory("stream", limit, session.stream_for(subject)).await, Ok(None))
 }

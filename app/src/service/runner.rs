@@ -317,7 +317,7 @@ struct FirstError(Option<anyhow::Error>);
 
 impl FirstError {
     fn report(&mut self, error: anyhow::Error) {
-        tracing::error!("{}", einmal::__private::escaped(format_args!("{error:#}")));
+        tracing::error!("{}", einmal::__private::escaped(einmal::ErrorChain::from_display(&error)));
         self.0.get_or_insert(error);
     }
 }

@@ -204,7 +204,7 @@ impl Processor {
                 scope = &*self.scope,
                 %position,
                 "the loop still waits for this message, and may exceed Kafka's `max.poll.interval.ms` or RabbitMQ's \
-                 `consumer_timeout`: the service's health has the cause"
+                 `consumer_timeout`: the service's health names the issue, and `einmal stats` has its error"
             );
         }
     }

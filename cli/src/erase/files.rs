@@ -14,6 +14,8 @@ use crate::output::errln;
 use crate::store::Store;
 use crate::text::error_chain;
 
+const PURGE_BATCH: usize = 4096;
+
 pub(super) const STILL_RUNNING: &str = "The bytes of any erased data remain in the store's files while its service runs. \
     To remove them, stop the service and repeat this command.";
 
@@ -26,6 +28,10 @@ pub(super) async fn remove_erased_bytes(global: &GlobalArgs, store: &mut Store) 
     if !store.holds_files() {
         errln!("{STILL_RUNNING}");
         return Ok(Exit::Partial);
+    }
+    // An erasure does not see expired records, but the rewrite would copy them.
+    if let Some(files) = store.files.take() {
+        while files.purge_expired(PURGE_BATCH).await?.more {}
     }
     store.close().await?;
     errln!("Rewriting the store's files.");

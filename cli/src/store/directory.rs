@@ -74,6 +74,6 @@ async fn open_directly<E: Engine>(path: &Path, name: &str) -> Result<Store> {
     let config = EmbeddedConfig::<E>::builder(path).max_bytes(16 << 40);
     // Don't listen on the socket, because other commands would mistake this process for a worker.
     let store = EmbeddedStore::open(config.socket(false).build()?).await?;
-    let opened = Store::new(store.clone(), name);
+    let opened = Store { files: Some(Box::new(store.clone())), ..Store::new(store.clone(), name) };
     Ok(Store { close_files: Some(Box::pin(async move { store.close().await })), ..opened })
 }

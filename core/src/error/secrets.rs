@@ -1,6 +1,6 @@
 //! Masks the credentials and query values of the URLs in an error. HTTP clients quote their URLs in their errors.
 //!
-//! The mask is a word, and a query ends where `operator/grouping` ends it, so that a masked error keeps its group.
+//! The mask is a word, and the names of parameters remain, so that a masked error keeps its group.
 
 const MASK: &str = "REDACTED";
 const MAX_USER_NAME: usize = 20;
@@ -51,9 +51,8 @@ fn without_queries(word: &str) -> String {
         rest = after;
         // Without a path or a scheme, this is a question, or advice such as "add `?sslmode=require`".
         if masked.contains('/') {
-            let query =
-                after.split(|c: char| c.is_whitespace() || ")\"'".contains(c)).next().unwrap_or_default();
-            let query = query.trim_end_matches([':', ',', '`', '\\', '>']);
+            let query = after.split(|c: char| c.is_whitespace() || c == '"').next().unwrap_or_default();
+            let query = query.trim_end_matches([':', ',', ';', '.', '`', '\\', '>', ')', '\'']);
             masked.push_str(&query.split('&').map(mask_parameter).collect::<Vec<_>>().join("&"));
             rest = after.get(query.len()..).unwrap_or_default();
         }
@@ -77,6 +76,7 @@ mod tests {
     fn credentials_and_query_values_are_masked() {
         for (text, expected) in [
             ("url (https://a.test/v1?key=hush&to=ada): 500", "url (https://a.test/v1?key=*&to=*): 500"),
+            ("(https://a.test/v1?q=Acme(UK)&key=hush).", "(https://a.test/v1?q=*&key=*)."),
             ("GET /v1/mail?key=hu=sh, twice", "GET /v1/mail?key=*, twice"),
             (
                 r#"{"url":"https://a.test?hush","next":"/b?c=hush"}"#,

@@ -173,6 +173,7 @@ impl From<&Unsettled> for IssueText {
             Unsettled::NoIdNow(error) => {
                 Self::from("the message ID lookup is unavailable").then_detail(format_args!(": {error}"))
             }
+            Unsettled::NoId(no_id) => no_id.without_content().into(),
             own => own.to_string().into(),
         }
     }

@@ -19,7 +19,8 @@ pub struct IssueText {
 
 impl IssueText {
     /// Appends Einmal's own words, or another text.
-    pub(crate) fn then(mut self, text: impl Into<Self>) -> Self {
+    #[must_use]
+    pub fn then(mut self, text: impl Into<Self>) -> Self {
         let text = text.into();
         self.public += &text.public;
         self.detailed += &text.detailed;
@@ -27,7 +28,8 @@ impl IssueText {
     }
 
     /// Appends text that probes omit, together with its punctuation.
-    pub(crate) fn then_detail(mut self, detail: impl Display) -> Self {
+    #[must_use]
+    pub fn then_detail(mut self, detail: impl Display) -> Self {
         self.detailed += &detail.to_string();
         self
     }

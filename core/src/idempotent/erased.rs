@@ -126,13 +126,21 @@ async fn process_all(
         None => return Disposition::Unsettled(Unsettled::Cancelled),
     };
     let mut result = Settled::Ignored;
+    let mut conflict = None;
     for event in events {
         match process_event(flow, handler, event, cancel, rejection.as_deref_mut()).await {
             Disposition::Settle(settled) => result = std::cmp::max_by_key(result, settled, precedence),
+            // No redelivery ends this conflict, so the later events must not wait for it.
+            Disposition::Unsettled(Unsettled::DeadLetter(error))
+                if flow.retry_rejected
+                    && matches!(error.without_destination(), Some(DeadLetterReason::Conflict)) =>
+            {
+                conflict = Some(Unsettled::DeadLetter(error));
+            }
             unsettled => return unsettled,
         }
     }
-    Disposition::Settle(result)
+    conflict.map_or(Disposition::Settle(result), Disposition::Unsettled)
 }
 
 async fn process_event(

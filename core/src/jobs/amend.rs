@@ -29,7 +29,7 @@ impl Jobs {
             return self.status(id).await;
         }
         let key = self.key(id)?;
-        self.accept_sent(&key, None).await?;
+        self.accept_sent(&key, /* will_cancel */ true).await?;
         let retention = self.shared.cancelled_retention.get().copied();
         let retention = retention.unwrap_or_else(|| Policy::default().rules().retention);
         if self.amend(&key, Amendment::Cancel { retention }).await? == Some(true) {
@@ -64,7 +64,7 @@ impl Jobs {
             return Ok(true);
         }
         let key = self.key(id)?;
-        self.accept_sent(&key, Some(delay)).await?;
+        self.accept_sent(&key, /* will_cancel */ false).await?;
         let is_amended = self.amend(&key, amendment).await?;
         if let Some(local) = self.shared.store.local_state().filter(|_| delay.is_zero()) {
             local.arrivals(&self.shared.queue).notify_one();

@@ -6,43 +6,67 @@
 use std::time::Duration;
 
 use super::Jobs;
-use crate::claim::{Fence, Phase};
+use crate::claim::{Fence, Phase, Record, Transition};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
+use crate::operator::Operator;
+use crate::policy::Policy;
 use crate::queue_format::{DecodedEntry, entry_id, order_hash, sent_entry_id};
+use crate::store::DedupStoreExt;
 use crate::store::queue::{
     AcceptAnswer, AcceptRequest, DelayEnd, EndDelayRequest, Entry, EntryLocation, InOrderQueue, Listed,
-    Shard, Verdict, Wake,
+    NoteRequest, Shard, Verdict, Wake,
 };
 
 impl Jobs {
-    /// Replaces all sent entries of `key` with one accepted entry. `new_delay` is `None` if the job will be cancelled.
-    pub(super) async fn accept_sent(
-        &self,
-        key: &DedupKey,
-        new_delay: Option<Duration>,
-    ) -> Result<(), StoreError> {
+    /// Replaces all sent entries of `key` with one accepted entry, which is due at the same time.
+    pub(super) async fn accept_sent(&self, key: &DedupKey, will_cancel: bool) -> Result<(), StoreError> {
         let store = &self.shared.store;
         let Some(in_order) = store.in_order() else { return Ok(()) };
         let id = sent_entry_id(key);
-        let is_cancelled = new_delay.is_none();
         let mut after = 0;
         // An entry that becomes due meanwhile gets a higher number, and is found again.
         while let Some((sent, remaining)) =
             store.call(in_order.__private_next_with_id(&self.shared.queue, id, after)).await?
         {
             after = sent.number;
-            let Some(request) = self.copy(key, &sent, new_delay.unwrap_or(remaining)) else { continue };
+            let Some(request) = self.copy(key, &sent, remaining) else { continue };
+            self.release_retry(key).await?;
             let response = store.call(store.queue_store()?.accept(vec![request])).await?.pop();
             let is_obsolete = match response.ok_or_else(crate::store::missing_response)? {
                 AcceptAnswer::Accepted(_) => true,
-                AcceptAnswer::Known(record) if matches!(record.phase, Phase::Released { .. }) => true,
-                // A due entry may be running, or hold the key of a dead letter. A delayed entry could outlive the record.
-                AcceptAnswer::Known(_) | AcceptAnswer::Conflict => is_cancelled && !remaining.is_zero(),
+                AcceptAnswer::Known(record) if matches!(record.phase, Phase::Released { .. }) => {
+                    self.has_accepted_entry(key).await?
+                }
+                // A due entry may be running, or hold the key of a dead letter. A delayed entry could outlive the record, and then run.
+                AcceptAnswer::Known(_) | AcceptAnswer::Conflict => will_cancel && !remaining.is_zero(),
             };
             if is_obsolete {
                 self.remove(in_order, &sent, remaining).await?;
             }
+        }
+        Ok(())
+    }
+
+    async fn has_accepted_entry(&self, key: &DedupKey) -> Result<bool, StoreError> {
+        let store = &self.shared.store;
+        Ok(store.call(store.queue_store()?.note(entry_id(key), NoteRequest::Read)).await?.is_some())
+    }
+
+    /// A worker's claim gives the record of a sent job the lifetime of an accepted one, for which `accept` stores no
+    /// entry. If the job waits for a retry, this gives the record an ordinary retention.
+    async fn release_retry(&self, key: &DedupKey) -> Result<(), StoreError> {
+        let store = &self.shared.store;
+        let awaits_retry =
+            |record: Record| record.is_accepted() && matches!(record.phase, Phase::Released { .. });
+        if !store.call(store.get(key)).await?.is_some_and(awaits_retry)
+            || self.has_accepted_entry(key).await?
+        {
+            return Ok(());
+        }
+        let retention = Policy::default().rules().retention;
+        if let Ok(claim) = Operator::from_timed(store.clone()).claim_retaining(key, retention).await? {
+            store.call(store.settle(&claim, Transition::Release { delay: Duration::ZERO })).await?;
         }
         Ok(())
     }

@@ -483,7 +483,7 @@ impl Operator {
     }
 
     /// Like [`claim_for_change`](Self::claim_for_change), with this `retention` for the record.
-    pub(super) async fn claim_retaining(
+    pub(crate) async fn claim_retaining(
         &self,
         key: &DedupKey,
         retention: Duration,

@@ -218,12 +218,15 @@ impl Operator {
 
     /// Like [`prepare_step_reset`](Self::prepare_step_reset), but also returns whether a request was stored.
     async fn prepare_rerun(&self, key: &DedupKey, decision: Decision) -> Result<(Option<Fence>, bool)> {
-        if matches!(decision, Decision::Force(_)) {
-            self.store.record_force(key).await?;
-        }
         let steps = unless_damaged(self.store.steps_of(key).await)?;
         let up_to = steps.as_deref().map_or(Some(ANY_FENCE), last_fence);
-        match unless_damaged(self.call(self.store.get(key)).await)?.flatten() {
+        let record = unless_damaged(self.call(self.store.get(key)).await)?.flatten();
+        // A run that is in progress has sent nothing yet, and its `force` may be refused.
+        let is_running = matches!(record, Some(Record { phase: Phase::InProgress { .. }, .. }));
+        if matches!(decision, Decision::Force(_)) && !is_running {
+            self.store.record_force(key).await?;
+        }
+        match record {
             Some(Record { phase: Phase::Completed(_), fence, expires_at, .. }) => {
                 self.store.remove_steps_of(up_to.iter().map(|_| (key.clone(), fence)).collect()).await?;
                 Ok((None, self.request_rerun(key, Some(expires_at)).await?))

@@ -104,8 +104,9 @@ impl<'a> Watchdog<'a> {
         self.postponed_messages.retain(|_, (_, until)| now < *until);
         let retries = self.postponed_messages.first_key_value().map(|(id, (error, _))| {
             let count = self.postponed_messages.len();
-            let reason = format!("{queue:?} keeps postponing messages ({count}), such as {id}, and they block their ordering keys");
-            IssueText::from(reason).then_detail(format_args!(": {error}"))
+            let reason =
+                format!("{queue:?} keeps postponing messages ({count}), and they block their ordering keys");
+            IssueText::from(reason).then_detail(format_args!(", such as {id}: {error}"))
         });
         self.failures.take_if(|failures| now >= failures.reported_until);
         let failing =

@@ -74,8 +74,10 @@ impl TimedStore {
     /// Gives `key` a new seed. A store without an ID has never sent a message whose ID depends on one.
     pub(crate) async fn record_force(&self, key: &DedupKey) -> Result<(), StoreError> {
         let counts = match self.all_counts().await {
-            // `force` must still work on a store that is not set up for queues.
-            Err(error) if error.kind() == StoreErrorKind::Misuse => RowCounts::default(),
+            // `force` must still work on a store whose queues are missing or damaged.
+            Err(error) if matches!(error.kind(), StoreErrorKind::Misuse | StoreErrorKind::Undecodable) => {
+                RowCounts::default()
+            }
             all => RowCounts::new(&all?),
         };
         if counts.store_ids == 0 {

@@ -155,7 +155,11 @@ async fn message_with_qos_0_is_handled_and_reported() {
     assert_eq!(gateway.worker().health().read().reasons.concat(), "");
     server.publish("sensors/b", [reading(1)], &["-q", "0"]).unwrap();
     handled.assert_becomes(&gateway, 0..2).await;
-    gateway.until_degraded(r#""sensors/b" arrived with QoS 0"#).await.unwrap();
+    gateway.until_degraded("arrived with QoS 0").await.unwrap();
+    let health = gateway.worker().health();
+    let names_topic =
+        [health.read(), health.read_with_details()].map(|health| health.reasons[0].contains("sensors/b"));
+    assert_eq!(names_topic, [false, true]);
 }
 
 #[tokio::test]

@@ -100,7 +100,16 @@ async fn message_is_published_to_a_mapped_subject() {
     let relay = relay_to(&nats, "mapped");
     relay.send([message()]).await;
     relay.until_sent(1, 0).await;
-    assert_eq!(nats.read("orders").await.len(), 1);
+
+    // One unconfirmed publish must not stop its retries.
+    let mut requests = nats.client.subscribe("orders.a").await.unwrap();
+    nats.change("STREAM.DELETE.orders", serde_json::Value::Null).await;
+    relay.send([message()]).await;
+    for reply in ["{}", r#"{"stream":"s","seq":1}"#] {
+        let reply_to = requests.next().await.unwrap().reply.unwrap();
+        nats.client.publish(reply_to, reply.into()).await.unwrap();
+    }
+    relay.until_sent(2, 0).await;
 }
 
 #[tokio::test]

@@ -44,8 +44,8 @@ pub(super) async fn check<P: TxPool>(inbox: &Inbox<P>, mut tx: P::Tx) -> Result<
 
 fn message(cause: PlainText, is_certain: bool, has_pooler: bool) -> Option<String> {
     const FOUND: &str = "your pool's connections to PostgreSQL are encrypted, but the store's own are not";
-    const OPT_OUT: &str =
-        "On a trusted network, `sslmode=disable` in the store's address accepts unencrypted connections";
+    // In the pool's own address, that mode would also turn off the application's encryption.
+    let opt_out = format!("On a trusted network, call {OWN_ADDRESS} with `sslmode=disable` in `url`");
     match cause {
         PlainText::Loopback if is_certain => {
             let feature =
@@ -56,7 +56,7 @@ fn message(cause: PlainText, is_certain: bool, has_pooler: bool) -> Option<Strin
                  certificate>` in `url`. Otherwise, `sslmode=disable` ends this warning"
             ))
         }
-        PlainText::NoFeature if is_certain => Some(format!("{FOUND}: {ENABLE_FEATURE}. {OPT_OUT}")),
+        PlainText::NoFeature if is_certain => Some(format!("{FOUND}: {ENABLE_FEATURE}. {opt_out}")),
         // Behind a pooler, the server sees only the pooler's connections.
         PlainText::NoFeature if has_pooler => Some(format!(
             "the store's own connections to the PostgreSQL pooler are not encrypted, even if your pool's are: \
@@ -64,7 +64,7 @@ fn message(cause: PlainText, is_certain: bool, has_pooler: bool) -> Option<Strin
         )),
         PlainText::Fallback if is_certain => Some(format!(
             "{FOUND}, because the server has refused its TLS handshake or its encrypted login: add `sslmode=require` to \
-             the address, which forbids that fallback and shows the cause. {OPT_OUT}"
+             the address, which forbids that fallback and shows the cause. {opt_out}"
         )),
         _ => None,
     }

@@ -48,6 +48,7 @@ async fn assert_sent_jobs_can_be_amended(store: impl DedupStore + Clone) {
         job("sooner").ordering_key("other").after(MONTH),
         job("fails").ordering_key("key"),
         job("held").ordering_key("key"),
+        job("retried"),
         job("last").ordering_key("key"),
     ];
     send(&store, &jobs, all).await;
@@ -66,12 +67,18 @@ async fn assert_sent_jobs_can_be_amended(store: impl DedupStore + Clone) {
     let counted = Arc::clone(&runs);
     let handler = move |context: Context| {
         let id = String::from_utf8_lossy(context.payload()).into_owned();
-        let result = if id == "fails" { Err(Failure::snooze(Duration::from_secs(3600))) } else { Ok(()) };
+        let snoozes = id == "fails" || id == "retried" && !counted.lock().unwrap().contains_key(&id);
+        let result = if snoozes { Err(Failure::snooze(Duration::from_secs(3600))) } else { Ok(()) };
         *counted.lock().unwrap().entry(id).or_default() += 1;
         std::future::ready(result)
     };
     let running = Running::start(Service::builder(store.clone()).consume(&jobs, Plain(handler)));
-    until("the first attempt", || runs.lock().unwrap().contains_key("fails")).await;
+    until("the first attempts", || {
+        ["fails", "retried"].iter().all(|id| runs.lock().unwrap().contains_key(*id))
+    })
+    .await;
+    until_async("the new time", TIMEOUT, async || jobs.reschedule("retried", Duration::ZERO).await.unwrap())
+        .await;
     cancel("held").await;
     until_async("the cancellation", TIMEOUT, async || {
         jobs.cancel("fails").await.unwrap() == Some(Status::Cancelled)
@@ -83,7 +90,12 @@ async fn assert_sent_jobs_can_be_amended(store: impl DedupStore + Clone) {
     until_async("all but the postponed job", TIMEOUT, async || waiting().await == 1).await;
     assert!(jobs.status("later").await.unwrap().unwrap().is_open());
     running.stop().await.unwrap();
-    assert_eq!(*runs.lock().unwrap(), ["fails", "last", "sooner"].map(|id| (id.to_owned(), 1)).into());
+    assert_eq!(
+        *runs.lock().unwrap(),
+        [("fails", 1), ("last", 1), ("retried", 2), ("sooner", 1)]
+            .map(|(id, runs)| (id.to_owned(), runs))
+            .into()
+    );
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ async fn respond(store: &MemoryStore, route: MethodRouter, content_type: &str, b
     response
 }
 
-/// Rejections are recognized by their text, so this also fails if a new version of axum words them differently.
+/// Rejections are recognized by their text, so this also fails if a new version of axum rewords one of these.
 #[tokio::test]
 async fn retry_after_a_rejection_reaches_the_fixed_handler() {
     let cases: [(MethodRouter, &str, &str, u16); 9] = [
@@ -48,7 +48,8 @@ async fn retry_after_a_rejection_reaches_the_fixed_handler() {
 #[tokio::test]
 async fn own_4xx_of_a_handler_is_still_replayed() {
     let store = MemoryStore::default();
-    let refuse = post(async |_: Json<u8>| (StatusCode::UNPROCESSABLE_ENTITY, "Failed to find the order"));
+    // axum's own rejections with this text have the status 400.
+    let refuse = post(async |_: Json<u8>| (StatusCode::UNPROCESSABLE_ENTITY, "Invalid URL: Cannot parse it"));
     assert_eq!(respond(&store, refuse, JSON, "1").await.0, 422);
     let (status, text) = respond(&store, post(async || ()), JSON, "1").await;
     assert!(status == 422 && text.contains("idempotent-replayed"), "{text}");

@@ -125,7 +125,7 @@ async fn dispose_without_key(flow: &Flow, message: &Message) -> Disposition {
             if flow.identifier.identify.missing() == MissingIdPolicy::Fail {
                 return Disposition::Unsettled(Unsettled::NoId(no_id.clone()));
             }
-            record_unusable(flow, message, &no_id.to_string());
+            record_unusable(flow, message, &no_id.without_content());
             DeadLetterReason::BadId(no_id.to_string())
         }
     };

@@ -63,6 +63,19 @@ pub enum NoId {
 }
 
 impl NoId {
+    /// For health issues: describes the problem without the errors of the user's decoders, which can quote the payload.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_content(&self) -> String {
+        match self {
+            Self::Unreadable { .. } => "the payload can't be read".to_owned(),
+            Self::NotNow(_) => "the message ID lookup is unavailable".to_owned(),
+            own => own.to_string(),
+        }
+    }
+}
+
+impl NoId {
     /// Returns whether no ID was found, as opposed to one that is incomplete or invalid.
     pub(super) const fn is_absence(&self) -> bool {
         matches!(

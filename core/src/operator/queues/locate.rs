@@ -15,7 +15,7 @@ use crate::claim::{Phase, Record};
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::operator::{KeyHistory, Operator, Result};
-use crate::queue_format::entry_id;
+use crate::queue_format::{entry_id, sent_entry_id};
 use crate::store::queue::{NoteRequest, QueueName};
 use crate::store::system_tables::{is_consumer_queue, is_internal, is_job_queue, is_queue_of};
 
@@ -267,9 +267,10 @@ impl Operator {
         is_wanted: impl Fn(&StoredEntry) -> bool + Send,
     ) -> Result<Option<StoredEntry>, StoreError> {
         let key = scope.zip(MessageId::new(id).ok()).map(|(scope, id)| DedupKey::new(scope.clone(), id));
-        let as_accepted = key.map(|key| xxh3_64(entry_id(&key).as_bytes()));
-        let as_sent = Uuid::try_parse(id).ok().map(|id| xxh3_64(id.as_bytes()));
-        let orders: Vec<_> = as_accepted.into_iter().chain(as_sent).collect();
+        let as_job =
+            key.iter().flat_map(|key| [entry_id(key), sent_entry_id(key)]).map(|id| xxh3_64(id.as_bytes()));
+        let as_message = Uuid::try_parse(id).ok().map(|id| xxh3_64(id.as_bytes()));
+        let orders: Vec<_> = as_job.chain(as_message).collect();
         let firsts = self.first_entries(queue, &orders).await?;
         Ok(firsts.into_iter().flatten().find(is_wanted))
     }

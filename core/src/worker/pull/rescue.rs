@@ -17,7 +17,7 @@ use super::client::{CLOSE_TIMEOUT, Pulled, Subscription};
 use super::source::Consumer;
 use crate::clock::timeout;
 use crate::error::StoreError;
-use crate::health::IssueKind;
+use crate::health::{IssueKind, IssueText};
 use crate::message::delivery::Delivery;
 use crate::worker::{BackupId, Backups, Shared, Worker};
 
@@ -107,11 +107,12 @@ impl Rescue {
         let saved = timeout(&*self.shared.flow.clock, SAVE_TIMEOUT, self.save_due()).await;
         let error = saved.map_or_else(|| Some("the store did not respond in time".to_owned()), Result::err);
         let reason = error.map(|error| {
-            format!(
+            let reason = format!(
                 "messages of {:?} are close to the broker's delivery limit and can't be backed up, so a restart may \
-                 lose them; raise or remove the limit: {error}",
+                 lose them; raise or remove the limit",
                 self.queue
-            )
+            );
+            IssueText::from(reason).then_detail(format_args!(": {error}"))
         });
         self.shared.health.issue(IssueKind::Backups).set_degraded(reason);
     }

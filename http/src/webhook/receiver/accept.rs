@@ -74,7 +74,7 @@ impl Admission {
             match self.identify.identify(&event) {
                 Ok(id) => identified.push((id, event)),
                 Err(no_id) => {
-                    endpoint.unusable.record(&no_id.to_string());
+                    endpoint.unusable.record(&no_id.without_content());
                     dead_letters.push(dead_letter(event, DeadLetterReason::BadId(no_id.to_string())))
                 }
             }

@@ -236,6 +236,15 @@ async fn decoded_events_are_compared_separately() {
 }
 
 #[tokio::test]
+async fn conflict_without_dead_letters_does_not_stop_the_later_events_of_its_webhook() {
+    let provider = Provider::custom("acme", |_| Ok(Verified::Event(Some("1".into()))));
+    let shop = Shop::new();
+    let receiver = shop.waiting(one_sender(provider).format(JsonArray));
+    assert_eq!(shop.post(&receiver, &[r#"[{"a":1}]"#, r#"[{"a":2},{"b":1}]"#]).await, [200, 422]);
+    assert_eq!(shop.handled.lines().len(), 2);
+}
+
+#[tokio::test]
 async fn redrive_keeps_an_accepted_conflict() {
     for new_builder in BUILDERS {
         let shop = Shop::new();

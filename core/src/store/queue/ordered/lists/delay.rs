@@ -1,17 +1,18 @@
 //! Finds a delayed entry by its number, and ends its delay.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::super::Result;
-use super::super::layout::{self, DELAYED, Row, Rows};
-use super::{MAX_ROWS_PER_STEP, QueueLists};
+use super::super::layout::{DELAYED, Row, Rows};
+use super::QueueLists;
 use crate::clock::Timestamp;
 use crate::store::queue::{DelayEnd, EndDelayRequest, History};
 
-/// If an entry was listed longer ago than this, the whole list is searched.
-const MAX_HINT_AGE: Duration = Duration::from_secs(10);
+/// How long ago an entry may have been listed. Each is tried in turn, and the last one searches the whole list.
+const HINT_AGES: [Duration; 3] = [Duration::from_millis(100), Duration::from_secs(10), Duration::MAX];
 
 impl QueueLists {
     fn find_delayed(
@@ -20,18 +21,32 @@ impl QueueLists {
         request: &EndDelayRequest,
         now: Timestamp,
     ) -> Result<Option<(Bytes, Row)>> {
-        let hint = request.remaining.checked_sub(MAX_HINT_AGE).map(|delay| now.after(delay).as_micros());
-        let prefix = self.keys.key(DELAYED, &[]);
-        for due in hint.into_iter().chain(self.next_due.map(|[due, _]| due)) {
-            let mut after = Some(Bytes::from(self.keys.key(DELAYED, &[due, 0])));
-            while let Some(start) = after.take() {
-                for (key, value) in rows.scan(&prefix, &start, MAX_ROWS_PER_STEP)? {
-                    if layout::number(&key) == request.number {
-                        return Ok(Some((key, Row::read(&value)?)));
-                    }
-                    after = Some(key);
-                }
+        let Some([first_due, _]) = self.next_due else { return Ok(None) };
+        let expected = now.after(request.remaining).as_micros();
+        for age in HINT_AGES {
+            let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
+            let dues = expected.saturating_sub(age).max(first_due)..=expected.saturating_add(age);
+            if let Some(found) = self.find_due_in(rows, dues, request.number)? {
+                return Ok(Some(found));
             }
+        }
+        Ok(None)
+    }
+
+    /// Skips the entries that share a due time, because a key follows from its time and number.
+    fn find_due_in(
+        &self,
+        rows: &dyn Rows,
+        dues: RangeInclusive<u64>,
+        number: u64,
+    ) -> Result<Option<(Bytes, Row)>> {
+        let mut after = self.keys.key(DELAYED, &[*dues.start(), 0]);
+        while let Some([due, _]) = self.delayed_after(rows, &after)?.filter(|[due, _]| dues.contains(due)) {
+            let key = self.keys.key(DELAYED, &[due, number]);
+            if let Some(row) = Row::get(rows, &key)? {
+                return Ok(Some((key.into(), row)));
+            }
+            after = self.keys.key(DELAYED, &[due, u64::MAX]);
         }
         Ok(None)
     }
