@@ -61,6 +61,7 @@ pub struct StoreError {
     /// Set if the message, or an outer error, already says what to do.
     omits_advice: bool,
     is_conflict: bool,
+    is_job_limit: bool,
     max_write: Option<std::num::NonZeroU32>,
     fits_as_dead_letter: bool,
 }
@@ -76,6 +77,7 @@ impl StoreError {
             source: None,
             omits_advice: false,
             is_conflict: false,
+            is_job_limit: false,
             max_write: None,
             fits_as_dead_letter: false,
         }
@@ -99,6 +101,16 @@ impl StoreError {
     #[must_use]
     pub const fn is_conflict(&self) -> bool {
         self.is_conflict
+    }
+
+    /// Marks the error as the limit of a job queue, which stops only the handlers that send to it.
+    pub(crate) const fn for_job_limit(mut self) -> Self {
+        self.is_job_limit = true;
+        self
+    }
+
+    pub(crate) const fn is_job_limit(&self) -> bool {
+        self.is_job_limit
     }
 
     /// Adds the key or scope that the error concerns.

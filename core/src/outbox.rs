@@ -91,6 +91,7 @@ pub struct Outbox {
     destinations: Vec<(String, Bound)>,
     total: Bound,
     is_total_explicit: bool,
+    limits_jobs_on_request: bool,
     trace: Option<Arc<Trace>>,
 }
 
@@ -102,6 +103,7 @@ impl Outbox {
             destinations,
             total: Bound { messages: 10_000_000, bytes: 10 << 30 },
             is_total_explicit: false,
+            limits_jobs_on_request: false,
             trace: None,
         }
     }
@@ -136,6 +138,14 @@ impl Outbox {
         }
         merged.trace = own.trace.or(merged.trace);
         Some(if own.is_total_explicit { merged.total(own.total) } else { merged })
+    }
+
+    /// For `einmal-app`: lets a full job queue stop only the handlers that [ask](Sender::check_job_queues). The routes of
+    /// an API share one outbox, and most of them send no jobs.
+    #[doc(hidden)]
+    pub const fn limiting_jobs_on_request(mut self) -> Self {
+        self.limits_jobs_on_request = true;
+        self
     }
 
     pub(crate) fn total_at_least(self, Bound { messages, bytes }: Bound) -> Self {

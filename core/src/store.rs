@@ -256,7 +256,8 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
     /// Deletes the record of `key`, so that the next delivery is treated as a new operation. The request is refused
     /// if the key has a live claim or a pending dead letter.
     ///
-    /// The key's [steps](DedupStore::steps) remain, and are still skipped. `Operator::decide` also resets them.
+    /// The key's [steps](DedupStore::steps) remain, and are still skipped. `Operator::decide` also resets them, and
+    /// gives the next run's outbox messages new IDs.
     ///
     /// # Errors
     /// Returns an error if the store failed. The record may or may not have been deleted.

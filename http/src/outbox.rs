@@ -49,13 +49,24 @@ impl Route {
         steps: &Steps,
         request: &mut Request<B>,
     ) -> Option<Box<dyn PendingWrites>> {
+        let sender = self.config.outbox.as_ref().map(|_| self.idempotent.sender(claim));
+        self.attach_writes_with(sender, claim, steps, request)
+    }
+
+    /// Like [`attach_writes`](Self::attach_writes), with the sender of whatever made the claim.
+    pub(crate) fn attach_writes_with<B>(
+        &self,
+        sender: Option<Sender>,
+        claim: &Claim,
+        steps: &Steps,
+        request: &mut Request<B>,
+    ) -> Option<Box<dyn PendingWrites>> {
         let inboxes = self.config.inboxes.as_ref();
-        if self.config.outbox.is_none() {
+        let Some(sender) = sender else {
             return inboxes
                 .map(|inboxes| inboxes.open(claim.clone(), steps.clone(), None, request.extensions_mut()));
-        }
-        let sender =
-            self.trace(request.headers()).iter().fold(self.idempotent.sender(claim), Sender::continuing);
+        };
+        let sender = self.trace(request.headers()).iter().fold(sender, Sender::continuing);
         let sender = sender.guarded_by(steps);
         let extensions = request.extensions_mut();
         extensions.insert(sender.clone());

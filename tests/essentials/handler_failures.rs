@@ -56,7 +56,7 @@ async fn consecutive_failures_raise_a_health_issue_while_they_block_their_lane()
         // A success in another partition does not clear the health issue of this partition.
         with_timeout(running.source.push(delivery_from(1, 0, text)).wait()).await;
         run_until_idle().await;
-        let reasons = health.read().reasons.concat();
+        let reasons = health.read_with_details().reasons.concat();
         assert!([text, "topic[0]@7", "order_by_key"].iter().all(|part| reasons.contains(part)), "{reasons}");
     }
     drive(&clock, good.wait()).await;

@@ -294,7 +294,7 @@ impl Running<AmqpWorker> {
     pub async fn until_degraded_by(&self, text: &str) -> Result<String> {
         let mut found = None;
         let degraded = || {
-            let health = self.worker().health().read();
+            let health = self.worker().health().read_with_details();
             found = health.reasons.into_iter().find(|reason| reason.contains(text));
             Ok(health.ready && found.is_some())
         };

@@ -218,7 +218,7 @@ impl<W: BrokerWorker> Running<W> {
     async fn until_issue(&self, text: &str, is_ready: bool) -> Result<String> {
         let mut found = None;
         let issue = self.until("the health issue", || {
-            let health = self.worker.health().read();
+            let health = self.worker.health().read_with_details();
             found = health.reasons.into_iter().find(|reason| reason.contains(text));
             Ok(health.ready == is_ready && found.is_some())
         });

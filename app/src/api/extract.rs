@@ -143,6 +143,8 @@ pub(super) async fn offer_tx<S: TransactionalStore>(mut request: Request) -> Req
 
 /// The [`Sender`] of a request to an [`Api`](super::Api). Its messages and jobs are stored with the response, and
 /// discarded if that is an error.
+///
+/// While a job queue that the API has sent to is full, a route that takes this responds with 503.
 #[derive(Clone, Debug)]
 pub struct Out(pub Sender);
 
@@ -158,13 +160,15 @@ impl<S: Send + Sync> FromRequestParts<S> for Out {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Error> {
-        parts.extensions.get().cloned().map(Self).ok_or_else(|| {
+        let sender = parts.extensions.get::<Sender>().ok_or_else(|| {
             reject(anyhow!(
                 "this {} request has no outbox: pass its route to `Service::api`, give the service a destination or a \
                  job queue, and use a method that needs a key (POST or PATCH by default)",
                 parts.method
             ))
-        })
+        })?;
+        sender.check_job_queues().map_err(reject)?;
+        Ok(Self(sender.clone()))
     }
 }
 

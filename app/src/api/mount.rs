@@ -6,6 +6,7 @@ use axum::extract::{Request, State};
 use axum::http::Uri;
 use axum::middleware::{Next, from_fn_with_state, map_request};
 use axum::response::{IntoResponse, Response};
+use einmal::outbox::Outbox;
 use einmal::{DedupStore, InvalidSetting, TransactionalStore};
 use einmal_http::__private::prefix_addresses;
 use einmal_http::{Accept, Accepting, IdempotencyLayer, IdempotencyLayerBuilder};
@@ -64,7 +65,8 @@ impl Api {
         }
         let layer = wiring.clock.clone().into_iter().fold(layer, IdempotencyLayerBuilder::clock);
         let layer = changes.into_iter().fold(layer, |layer, change| change(layer));
-        let layer = layer.add_outbox(wiring.outbox.as_ref()).authenticating();
+        let outbox = wiring.outbox.clone().map(Outbox::limiting_jobs_on_request);
+        let layer = layer.add_outbox(outbox.as_ref()).authenticating();
         let layer = layer.min_retention(wiring.variables.min_retention());
         let (routes, layer) = match (accept, operations_path) {
             (Some(accept), path) => add_operations(router, layer, accept, path, wiring)?,

@@ -19,6 +19,7 @@ use crate::mounted::call;
 use crate::own_loop::PausedClock;
 
 const SECOND: Duration = Duration::from_secs(1);
+const FAILING: &str = "have failed";
 const LINES: [&str; 3] = ["POST /wait", "POST /api", "POST /long"];
 
 /// A service without a consumer. Until the fix, the start of an ID selects what the handlers do.
@@ -83,7 +84,16 @@ impl Endpoints {
     fn issues(&self) -> String {
         let health = self.einmal.health();
         assert!(health.live && health.ready, "{health:?}");
-        health.reasons.join("\n")
+        let issues = health.reasons.join("\n");
+        assert!(!issues.contains("bank") && !issues.contains("bug"), "{issues}");
+        issues
+    }
+
+    /// Returns the health issues as an operator sees them, with the handlers' errors.
+    async fn reported_issues(&self) -> String {
+        let operator = Operator::new(self.store.clone()).with_clock(Arc::clone(&self.clock));
+        let status = operator.worker_status().await.unwrap();
+        endpoints_of(&status).iter().map(|endpoint| endpoint.issues.join("\n")).collect()
     }
 }
 
@@ -94,7 +104,8 @@ async fn failing_handlers_report_their_most_common_error_until_they_succeed_or_a
         endpoints.send(line, "bank", 0..6).await;
         endpoints.send(line, "rare", [1, 2]).await;
         sleep(60 * SECOND).await;
-        let issues = endpoints.issues();
+        assert!(endpoints.issues().contains(FAILING), "{line}");
+        let issues = endpoints.reported_issues().await;
         assert!(issues.contains("the bank refused payment") && !issues.contains("disk"), "{line}: {issues}");
         endpoints.is_fixed.store(true, Ordering::SeqCst);
         endpoints.send(line, "good", has_traffic.then_some(0)).await;
@@ -117,7 +128,9 @@ async fn one_poison_request_among_good_ones_is_reported_until_its_retry_succeeds
             sleep(90 * SECOND).await;
             endpoints.send(line, kind, [0]).await;
         }
-        assert!(endpoints.issues().contains(error), "{line}: {}", endpoints.issues());
+        assert!(endpoints.issues().contains(FAILING), "{line}");
+        let issues = endpoints.reported_issues().await;
+        assert!(issues.contains(error), "{line}: {issues}");
         endpoints.is_fixed.store(true, Ordering::SeqCst);
         endpoints.send(line, kind, [0]).await;
         assert_eq!(endpoints.issues(), "", "{line}");
@@ -132,7 +145,7 @@ async fn share_of_failures_decides_between_noise_and_an_issue() {
             endpoints.send("POST /api", "good", round * successes..(round + 1) * successes).await;
             endpoints.send("POST /api", "bank", [round]).await;
         }
-        assert_eq!(endpoints.issues().contains("the bank"), is_reported, "{successes}");
+        assert_eq!(endpoints.issues().contains(FAILING), is_reported, "{successes}");
     }
 }
 
@@ -144,7 +157,7 @@ async fn unauthenticated_requests_neither_raise_nor_clear_an_issue() {
         assert_eq!(endpoints.issues(), "", "{kind}");
         endpoints.send("POST /api", "bank", 0..5).await;
         endpoints.send("POST /api", kind, 20..620).await;
-        assert!(endpoints.issues().contains("the bank"), "{kind}");
+        assert!(endpoints.issues().contains(FAILING), "{kind}");
     }
 }
 
@@ -152,7 +165,7 @@ async fn unauthenticated_requests_neither_raise_nor_clear_an_issue() {
 async fn redirect_resolves_the_failures_of_its_own_request() {
     let endpoints = Endpoints::start().await;
     endpoints.send("POST /api", "bank-form", [0; 3]).await;
-    assert!(endpoints.issues().contains("the bank"));
+    assert!(endpoints.issues().contains(FAILING));
     endpoints.is_fixed.store(true, Ordering::SeqCst);
     assert_eq!(call(&endpoints.einmal.routes(), "POST /api", "bank-form-0").await.unwrap(), 303);
     assert_eq!(endpoints.issues(), "");

@@ -6,20 +6,76 @@ const MASK: &str = "REDACTED";
 const MAX_USER_NAME: usize = 20;
 
 pub(crate) fn without_secrets(text: String) -> String {
+    let text = without_url_fields(text);
     if !text.contains(['?', '@']) {
         return text;
     }
-    text.split_inclusive(char::is_whitespace)
-        .map(|word| without_queries(&without_credentials(word)))
-        .collect()
+    let mut masked = String::with_capacity(text.len());
+    let mut follows_query = false;
+    for word in text.split_inclusive(char::is_whitespace) {
+        let word = without_queries(&without_credentials(word));
+        follows_query |= word.contains('?') && word.contains(MASK);
+        masked.push_str(&if follows_query { without_later_parameters(&word) } else { word });
+    }
+    masked
+}
+
+/// The `Debug` form of a `Url`, which a panic in `unwrap` shows, has the parts of the URL as fields.
+fn without_url_fields(mut text: String) -> String {
+    for field in ["username: \"", "password: Some(\"", "query: Some(\""] {
+        if !text.contains(field) {
+            continue;
+        }
+        let mut parts = text.split_inclusive(field);
+        let mut masked = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let value = part.split('"').next().unwrap_or_default();
+            masked.push_str(if value.is_empty() { "" } else { MASK });
+            masked.push_str(part.get(value.len()..).unwrap_or_default());
+        }
+        text = masked;
+    }
+    text
+}
+
+/// A query that is not encoded continues after a space or a quote in one of its values.
+fn without_later_parameters(word: &str) -> String {
+    let mut parts = word.split_inclusive('&');
+    let mut masked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let parameter = query_at_start(part.trim_end_matches('&'));
+        masked.push_str(&if parameter.contains('=') {
+            mask_parameter(parameter)
+        } else {
+            parameter.to_owned()
+        });
+        masked.push_str(part.get(parameter.len()..).unwrap_or_default());
+    }
+    masked
+}
+
+/// Returns the start of `text` that belongs to a query, without the punctuation of the sentence around it.
+fn query_at_start(text: &str) -> &str {
+    let query = text.split(|c: char| c.is_whitespace() || c == '"').next().unwrap_or_default();
+    query.trim_end_matches([':', ',', ';', '.', '`', '\\', '>', ')', '\''])
+}
+
+/// Returns the credentials at the start of `address`, which has no scheme.
+fn credentials(address: &str) -> Option<&str> {
+    let address = address.split(['?', '"']).next().unwrap_or_default();
+    let authority = address.split('/').next().unwrap_or_default();
+    // A colon that no port follows begins a password, which can have a slash that is not encoded.
+    let has_cut_password = !authority.contains(['@', '['])
+        && authority.split_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
+    let candidate = if has_cut_password { address } else { authority };
+    candidate.rsplit_once('@').map(|(credentials, _)| credentials)
 }
 
 fn without_credentials(word: &str) -> String {
     let mut parts = word.split_inclusive("://");
     let mut masked = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let authority = part.split(['/', '?', '"']).next().unwrap_or_default();
-        let Some((credentials, _)) = authority.rsplit_once('@') else {
+        let Some(credentials) = credentials(part) else {
             masked.push_str(part);
             continue;
         };
@@ -51,8 +107,7 @@ fn without_queries(word: &str) -> String {
         rest = after;
         // Without a path or a scheme, this is a question, or advice such as "add `?sslmode=require`".
         if masked.contains('/') {
-            let query = after.split(|c: char| c.is_whitespace() || c == '"').next().unwrap_or_default();
-            let query = query.trim_end_matches([':', ',', ';', '.', '`', '\\', '>', ')', '\'']);
+            let query = query_at_start(after);
             masked.push_str(&query.split('&').map(mask_parameter).collect::<Vec<_>>().join("&"));
             rest = after.get(query.len()..).unwrap_or_default();
         }
@@ -84,6 +139,13 @@ mod tests {
             ),
             ("https://a.test/?next=https://ada:hush@b.test/?c=hush", "https://a.test/?next=*"),
             ("postgres://ada:hu@sh@db/shop\nfailed", "postgres://ada:*@db/shop\nfailed"),
+            ("postgres://ada:hu/sh@db/shop", "postgres://ada:*@db/shop"),
+            ("https://a.test/?to=a b&key=hush failed", "https://a.test/?to=* b&key=* failed"),
+            (r#"https://a.test/?q="a"&key=hush&b"#, r#"https://a.test/?q=*"a"&key=*&b"#),
+            (
+                r#"Url { username: "", password: Some("hush"), path: "/", query: Some("key=hush") }"#,
+                r#"Url { username: "", password: Some("*"), path: "/", query: Some("*") }"#,
+            ),
             ("redis://:hush@a,redis://:hush@b", "redis://:*@a,redis://:*@b"),
             (
                 "https://hush@a.test https://sk_live:@a.test https://k3y:X@a",
@@ -101,6 +163,7 @@ mod tests {
         for text in [
             "is ada@example.com known? Add `?sslmode=require`",
             "https://a.test/users/ada@example.com and/or? ä?ö",
+            "http://a.test:8080/ada@example.com, http://[::1]:80/ada@example.com",
             "SELECT * FROM t WHERE a=? AND b=?",
             "must be like amqp://user:password@host/vhost",
         ] {

@@ -37,7 +37,7 @@ impl FillLevel {
                 waiting,
                 bytes,
                 bound = ?self.limit,
-                "the queue is half full, and will refuse work when it is full: run more handlers, or raise its `bound`"
+                "the queue is at least half full, and will refuse work when it is full: run more handlers, or raise its `bound`"
             );
         }
     }

@@ -285,7 +285,15 @@ impl OutboxMonitor {
     /// Checks that there is capacity for more work.
     pub(crate) async fn check_capacity(self: &Arc<Self>) -> Result<(), StoreError> {
         self.watch();
-        self.refresh().await
+        match self.refresh().await {
+            Err(error) if error.is_job_limit() && self.outbox.limits_jobs_on_request => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Checks the limits of the job queues against the counts of the last refresh.
+    pub(super) fn check_job_queues(&self) -> Result<(), StoreError> {
+        self.full_error().filter(StoreError::is_job_limit).map_or(Ok(()), Err)
     }
 
     /// Reads what the IDs of sent messages depend on, unless the last counts show no change.
@@ -429,28 +437,43 @@ impl OutboxMonitor {
         }
     }
 
+    /// The outbox's own limits come first, because they stop more handlers than that of a job queue.
     fn full_error(&self) -> Option<StoreError> {
-        let (component, reader, total) = match self.is_job_queue {
+        let error = |message| StoreError::new(StoreErrorKind::Full, message).without_advice();
+        let own_limit = self.describe_full_destination(false).or_else(|| self.describe_full_total());
+        own_limit.map(error).or_else(|| Some(error(self.describe_full_destination(true)?).for_job_limit()))
+    }
+
+    /// Returns what errors call this, its reader, and the setting of its total.
+    const fn names(&self) -> (&'static str, &'static str, &'static str) {
+        match self.is_job_queue {
             true => ("queue", "worker", "this queue's `bound`"),
             false => ("outbox", "relay", "`Outbox::total`"),
-        };
-        let full_destination = self.destinations.iter().find_map(|declared| {
+        }
+    }
+
+    fn describe_full_destination(&self, has_jobs: bool) -> Option<String> {
+        let (component, reader, _) = self.names();
+        let reader = if has_jobs { "worker" } else { reader };
+        let mut destinations =
+            self.destinations.iter().filter(|declared| declared.job_bound.get().is_some() == has_jobs);
+        destinations.find_map(|declared| {
             let (max, unit) = declared.level.reached_limit(self.bound(declared))?;
-            let reader = if declared.job_bound.get().is_some() { "worker" } else { reader };
             Some(format!(
                 "the {component} is full: {max} {unit} wait for {:?}; run its {reader}, or raise its limit",
                 declared.queue.as_str()
             ))
-        });
-        let message = full_destination.or_else(|| {
-            let (max, unit) = self.total.reached_limit(self.total.bound)?;
-            let counts_dead_letters = self.outbox.is_total_explicit;
-            let discard = if counts_dead_letters { "resend or discard dead letters, " } else { "" };
-            Some(format!(
-                "the {component} is full: the store's queues hold {max} {unit}; run their {reader}s, {discard}or raise {total}"
-            ))
-        });
-        Some(StoreError::new(StoreErrorKind::Full, message?).without_advice())
+        })
+    }
+
+    fn describe_full_total(&self) -> Option<String> {
+        let (component, reader, total) = self.names();
+        let (max, unit) = self.total.reached_limit(self.total.bound)?;
+        let counts_dead_letters = self.outbox.is_total_explicit;
+        let discard = if counts_dead_letters { "resend or discard dead letters, " } else { "" };
+        Some(format!(
+            "the {component} is full: the store's queues hold {max} {unit}; run their {reader}s, {discard}or raise {total}"
+        ))
     }
 }
 

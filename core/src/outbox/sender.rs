@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Message, OutboxMonitor, is_suppressed, reused_ids};
 use crate::claim::{Claim, Fence};
+use crate::error::StoreError;
 use crate::handler::Steps;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
@@ -135,6 +136,12 @@ impl Sender {
     pub fn guarded_by(self, steps: &Steps) -> Self {
         self.draft().steps = Some(steps.clone());
         self
+    }
+
+    /// For `einmal-app`: fails if a job queue that this outbox has sent to is full.
+    #[doc(hidden)]
+    pub fn check_job_queues(&self) -> Result<(), StoreError> {
+        self.0.outbox.as_ref().map_or(Ok(()), |outbox| outbox.check_job_queues())
     }
 
     pub(crate) fn suppressed_if(self, is_suppressed: bool) -> Self {

@@ -349,7 +349,8 @@ impl WaitState {
             Unsettled::Store(error) => {
                 log_repeated!(warn, shared.flow.client.repeats, error;
                     key, %position, %error, "the store failed; the message waits for it");
-                self.store = Some(hold(BlockCause::Store).with_reason(reason));
+                let cause = if error.is_job_limit() { BlockCause::JobLimit } else { BlockCause::Store };
+                self.store = Some(hold(cause).with_reason(reason));
                 return Some(self.next_delay(shared, OUTAGE_MAX_DELAY));
             }
             Unsettled::DeadLetter(_) => {

@@ -81,8 +81,10 @@ where
     async fn run(&self, context: Context, claim: &Claim) -> Result<Effect, Failure> {
         let steps = context.steps();
         let route = &*self.route;
+        // Only the worker's outbox has loaded the seeds of the IDs, and waits for no job queue.
+        let sender = route.config.outbox.as_ref().map(|_| context.sender()).transpose()?;
         let mut request = request(&self.acceptor, context)?.map(Full::new);
-        let writes = route.attach_writes(claim, &steps, &mut request);
+        let writes = route.attach_writes_with(sender, claim, &steps, &mut request);
         let uri = request.uri().clone();
         let marker = StoredRequestMarker::default();
         request.extensions_mut().insert(marker.clone());

@@ -43,7 +43,7 @@ async fn backlog_behind_a_full_pool_is_no_outage_and_obeys_a_pause<D: Driver>() 
     let (slow, pause, stop) = (Slow::default(), PauseSwitch::default(), CancellationToken::new());
     let worker = jobs.worker().pause_switch(pause.clone()).build_in_tx(store, slow.clone()).unwrap();
     let (starts, issues) =
-        (|| slow.starts.load(Ordering::Relaxed), || worker.health().read().reasons.join("; "));
+        (|| slow.starts.load(Ordering::Relaxed), || worker.health().read_with_details().reasons.join("; "));
     let scenario = async {
         until("a backlog", TIMEOUT, || starts() == D::USABLE_CONNECTIONS && worker.summary().in_flight == 30)
             .await;

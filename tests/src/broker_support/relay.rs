@@ -102,31 +102,39 @@ impl TestRelay {
             Ok(summary.sent >= count && summary.buried == dead)
         };
         if let Err(error) = until("confirmations", done).await {
-            let (dead, health) = (self.list(ListKind::Dead).await, self.relay.health().read());
+            let (dead, health) = (self.list(ListKind::Dead).await, self.relay.health().read_with_details());
             panic!("{error}: {:?}, {health:?}, {dead:?}", self.relay);
         }
     }
 
     /// Waits for a health issue that contains `expected`, and returns its full text.
     pub async fn until_health_issue(&self, expected: &str) -> String {
-        let find_issue =
-            || self.relay.health().read().reasons.into_iter().find(|reason| reason.contains(expected));
+        let find_issue = || {
+            self.relay
+                .health()
+                .read_with_details()
+                .reasons
+                .into_iter()
+                .find(|reason| reason.contains(expected))
+        };
         let mut found = None;
         let waited = until(expected, || {
             found = find_issue();
             Ok(found.is_some())
         });
-        waited.await.unwrap_or_else(|error| panic!("{error}: {:?}", self.relay.health().read()));
+        waited.await.unwrap_or_else(|error| panic!("{error}: {:?}", self.relay.health().read_with_details()));
         found.unwrap()
     }
 
     pub async fn until_healthy(&self) {
-        until("good health", || Ok(self.relay.health().read().reasons.is_empty())).await.unwrap();
+        until("good health", || Ok(self.relay.health().read_with_details().reasons.is_empty()))
+            .await
+            .unwrap();
     }
 
     /// Returns whether the relay is ready and has not paused its destination. Single messages may still be postponed.
     pub fn is_delivering(&self) -> bool {
-        let health = self.relay.health().read();
+        let health = self.relay.health().read_with_details();
         health.ready && !health.reasons.iter().any(|reason| reason.starts_with("the destination "))
     }
 

@@ -44,7 +44,7 @@ async fn relay_until(store: &Arc<dyn DedupStore>, receiver: &Arc<Receiver>, held
         let _stops = stop.drop_guard_ref();
         until_async(held, WAIT_TIMEOUT, async || {
             relay.summary()[0].queue.waiting == waiting
-                && relay.health().read().reasons.concat().contains(held)
+                && relay.health().read_with_details().reasons.concat().contains(held)
         })
         .await;
     };

@@ -125,7 +125,7 @@ async fn worker_names_the_setting_and_is_not_ready_until_it_is_corrected() {
     // The bootstrap server keeps responding, which must not clear the issue.
     let enough = proxy.connections() + 40;
     let stays_reported = || {
-        let health = worker.worker().health().read();
+        let health = worker.worker().health().read_with_details();
         assert!(!health.ready && health.reasons.iter().any(|reason| reason.contains(SETTING)), "{health:?}");
         Ok(proxy.connections() >= enough)
     };

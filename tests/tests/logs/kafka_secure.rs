@@ -64,7 +64,7 @@ async fn assert_refused(
     let (worker, runs) = member(&topic, settings);
     let reason = worker.until_not_ready(expected_reason).await.unwrap();
     println!("{name}: {reason}");
-    let health = worker.worker().health().read();
+    let health = worker.worker().health().read_with_details();
     assert!(health.live && !health.ready, "{health:?}");
     assert!(runs.once().unwrap().is_empty());
     worker.stop().await.unwrap();

@@ -50,7 +50,7 @@ struct Replica(Running, HealthCell);
 
 impl Replica {
     fn health(&self) -> String {
-        self.1.read().reasons.join("\n")
+        self.1.read_with_details().reasons.join("\n")
     }
 
     async fn stop(self) {

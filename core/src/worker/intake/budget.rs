@@ -49,7 +49,8 @@ impl Usage {
     }
 
     fn is_open(&self, limits: Limits) -> bool {
-        self.blocked_count(BlockCause::Waiting) < limits.waiting && self.blocked_count(BlockCause::Store) == 0
+        let is_stopped = self.blocked_count(BlockCause::Store) + self.blocked_count(BlockCause::JobLimit) > 0;
+        self.blocked_count(BlockCause::Waiting) < limits.waiting && !is_stopped
     }
 
     fn blocked_count(&self, cause: BlockCause) -> usize {
@@ -66,6 +67,8 @@ pub(in crate::worker) enum BlockCause {
     WaitingOffloaded,
     /// The store is unavailable. The intake stops until it is back.
     Store,
+    /// A job queue that its handler sends to is full. The process stays ready, because its other parts still work.
+    JobLimit,
     /// Its dead letter is not confirmed.
     DeadLetters,
     /// The lookup of its message ID is unavailable.
@@ -84,6 +87,7 @@ impl BlockCause {
         match self {
             Self::Waiting | Self::WaitingOffloaded => None,
             Self::Store => Some(IssueKind::Store),
+            Self::JobLimit => Some(IssueKind::Capacity),
             Self::DeadLetters => Some(IssueKind::DeadLetters),
             Self::IdLookup => Some(IssueKind::IdLookup),
             Self::Failures => Some(IssueKind::Failures),

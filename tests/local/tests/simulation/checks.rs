@@ -278,11 +278,19 @@ pub(crate) fn health_issues(world: &World) -> Vec<String> {
 }
 
 fn worker_issues(process: &Process) -> Vec<String> {
-    process.state().worker.as_ref().map_or_else(Vec::new, |worker| worker.component.health().read().reasons)
+    process
+        .state()
+        .worker
+        .as_ref()
+        .map_or_else(Vec::new, |worker| worker.component.health().read_with_details().reasons)
 }
 
 fn relay_issues(process: &Process) -> Vec<String> {
-    process.state().relay.as_ref().map_or_else(Vec::new, |relay| relay.component.health().read().reasons)
+    process
+        .state()
+        .relay
+        .as_ref()
+        .map_or_else(Vec::new, |relay| relay.component.health().read_with_details().reasons)
 }
 
 /// Checks that each of the `count` messages has one row if it was completed and none otherwise, in lane order.

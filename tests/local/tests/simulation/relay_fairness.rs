@@ -168,7 +168,7 @@ async fn destination_that_fails_every_delivery_is_degraded_until_it_confirms() {
     rig.send(0, 1, keyed(0, 10)).await;
     let (relay, _) = rig.start();
     sleep(30 * SECOND).await;
-    let health = relay.health().read();
+    let health = relay.health().read_with_details();
     assert!(health.is_degraded() && health.reasons.concat().contains("responded with 500"), "{health:?}");
     rig.script(|_, _| (MS, Ok(())));
     rig.send(1, 1, keyed(1, 10)).await;

@@ -227,11 +227,13 @@ async fn decoder_outage_counts_no_attempt_and_is_reported() {
         let mut running = scene.start(scene.words().mode(mode));
         let _handles = ["a1", "a2", "a3"].map(|payload| running.source.push(record(0, payload)));
         assert_eq!(scene.done_after(45).await, "a1");
-        assert!(running.worker.health().read().reasons.concat().contains("the registry is down"));
+        assert!(
+            running.worker.health().read_with_details().reasons.concat().contains("the registry is down")
+        );
         assert!(scene.store.get(&key("a2")).await.unwrap().is_none());
         scene.set(Faults::default());
         assert_eq!(scene.done_after(6).await, "a1 a2 a3");
-        assert!(!running.worker.health().read().reasons.concat().contains("registry"));
+        assert!(!running.worker.health().read_with_details().reasons.concat().contains("registry"));
     }
 }
 

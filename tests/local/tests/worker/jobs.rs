@@ -376,7 +376,7 @@ async fn cancelled_job_is_left_out_of_its_batch() {
         fixture.enqueue(id).await;
     }
     // Only set the flag, as an earlier version does.
-    let id = fixture.jobs.entry(Job::new("b", "b")).unwrap().id;
+    let id = einmal::store::queue::EntryId::named(&key("b"), einmal::claim::Fence::default(), "einmal:job");
     fixture.store.queue().unwrap().note(id, NoteRequest::Cancel).await.unwrap();
     assert!(matches!(
         fixture.enqueue("b").await,

@@ -97,7 +97,9 @@ async fn retries_send_the_same_ids_and_a_forced_run_sends_new_ids() {
     for _ in 0..2 {
         let _ = process(&idempotent, "a").await;
     }
-    idempotent.store().force(&key("a"), common::LEASE).await.unwrap();
+    let operator = einmal::operator::Operator::new(idempotent.store().clone()).with_clock(clock.shared());
+    let force = einmal::operator::Decision::Force(common::LEASE);
+    operator.decide(&key("a"), force, &einmal::operator::Actor::new("ada", "a test")).await.unwrap();
     let _ = process(&idempotent, "a").await;
     let [first, second, forced] = ids.lock().unwrap()[..] else { panic!("expected three runs") };
     assert_eq!(first, second);

@@ -257,7 +257,7 @@ async fn savepoint_without_a_response_is_reported_as_a_stall() {
     probe.gates.close("savepoint");
     process.push("a b").await;
     advance_time(&server.clock, 60 * SECOND).await;
-    let reasons = process.running.worker.health().read().reasons;
+    let reasons = process.running.worker.health().read_with_details().reasons;
     assert!(reasons.iter().any(|reason| reason.contains("the store has not responded")), "{reasons:?}");
     probe.gates.open("savepoint");
     process.finish().await;

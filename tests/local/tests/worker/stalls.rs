@@ -20,7 +20,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 #[track_caller]
 fn assert_degraded(health: &HealthCell, reason: &str) {
-    let health = health.read();
+    let health = health.read_with_details();
     assert!(health.is_degraded() && health.reasons.iter().any(|text| text.contains(reason)), "{health:?}");
 }
 

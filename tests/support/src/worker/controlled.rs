@@ -148,7 +148,7 @@ pub fn push_many(running: &mut RunningWorker, prefix: &str, count: i32, partitio
 }
 
 pub fn health(running: &RunningWorker) -> Health {
-    running.worker.health().read()
+    running.worker.health().read_with_details()
 }
 
 /// Asserts that the worker is ready, and that one of its health issues contains all `parts`.

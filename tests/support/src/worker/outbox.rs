@@ -175,7 +175,7 @@ impl RunningRelay {
 
     /// Returns the relay's health issues as one string.
     pub fn reasons(&self) -> String {
-        self.relay.health().read().reasons.join("; ")
+        self.relay.health().read_with_details().reasons.join("; ")
     }
 }
 

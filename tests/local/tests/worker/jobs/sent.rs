@@ -68,6 +68,25 @@ async fn bound_stops_a_consumer_that_sends_jobs_and_no_other() {
 }
 
 #[tokio::test]
+async fn consumer_that_waits_for_a_full_job_queue_stays_ready() {
+    let fixture = Fixture::new();
+    let jobs = fixture.bounded("mails", 1);
+    let settings = fixture.sending_to(&jobs);
+    let handler = move |context: Context| {
+        let message = jobs.message(Job::new(context.key().id().as_str(), "")).unwrap();
+        std::future::ready(context.send(message).map(drop))
+    };
+    let config = crate::common::config(einmal::worker::Lanes::Partition);
+    let mut running = crate::common::start(fixture.store.clone(), handler, settings, config);
+    for number in 0..3 {
+        running.source.push(crate::common::delivery(number, &number.to_string()));
+        run_for(&fixture.clock, 2 * SECOND).await;
+    }
+    let health = running.worker.health().read();
+    assert!(health.ready && health.reasons.concat().contains("wait for \"mails\""), "{health:?}");
+}
+
+#[tokio::test]
 async fn two_full_queues_that_send_to_each_other_drain() {
     let fixture = Fixture::new();
     let queues = [fixture.bounded("a", 3), fixture.bounded("b", 3)];
@@ -105,7 +124,7 @@ async fn job_that_is_enqueued_for_the_next_period_runs_once_in_each() {
     while period() < first + 2 {
         let next = period() + 1;
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(next * PERIOD);
-        fixture.jobs.enqueue(Job::new(next.to_string(), "").not_before(start)).await.unwrap();
+        fixture.jobs.enqueue(Job::new(next.to_string(), next.to_string()).not_before(start)).await.unwrap();
         fixture.clock.advance(3 * DAY);
         run_for(&fixture.clock, 2 * SECOND).await;
     }

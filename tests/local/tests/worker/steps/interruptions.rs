@@ -167,8 +167,10 @@ async fn store_fault_repeats_no_effect_and_counts_no_attempt() {
 #[tokio::test]
 async fn next_step_waits_until_the_result_is_stored() {
     for test in fixtures() {
-        test.store.faults().settles_down(true);
         let mut running = test.start(charge_and_email);
+        // The outbox stores the store's ID first.
+        advance_time(&test.clock, LEASE / 30).await;
+        test.store.faults().settles_down(true);
         let handle = running.source.push(delivery(0, "a"));
         advance_time(&test.clock, LEASE / 2).await;
         assert_eq!(test.journal.lines(), ["charge"]);

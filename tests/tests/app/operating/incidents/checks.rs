@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
+use crate::operating::application::ERROR;
 use crate::operating::deployment::{Deployment, MINUTE};
 use crate::operating::sources::Source;
 
@@ -38,10 +39,18 @@ pub(super) async fn assert_done(shop: &Deployment, numbers: impl IntoIterator<It
     assert_eq!(shop.receipts(), shop.effects());
 }
 
-/// Checks that health reports an issue with `text` within `minutes`.
+/// Checks that health reports an issue with `text` within `minutes`. The handler's error must be only in the log.
 pub(super) async fn assert_reported(shop: &Deployment, minutes: u32, text: &str) {
     let description = format!("a health issue with {text:?}");
-    shop.within(minutes * MINUTE, &description, async || shop.health().await.contains(text)).await;
+    let is_reported = async || {
+        let health = shop.health().await;
+        assert!(!health.contains(ERROR), "{health}");
+        match text {
+            ERROR => !health.is_empty() && !shop.logs.lines(&[ERROR]).is_empty(),
+            text => health.contains(text),
+        }
+    };
+    shop.within(minutes * MINUTE, &description, is_reported).await;
     assert!(shop.process().health().await.live, "a restart would not help");
 }
 
