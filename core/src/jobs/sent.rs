@@ -30,8 +30,8 @@ impl Jobs {
             store.call(in_order.__private_next_with_id(&self.shared.queue, id, after)).await?
         {
             after = sent.number;
-            let Some(request) = self.copy(key, &sent, remaining) else { continue };
-            self.release_retry(key).await?;
+            let Some(mut request) = self.copy(key, &sent) else { continue };
+            request.entry.delay = remaining.max(self.release_retry(key).await?);
             let response = store.call(store.queue_store()?.accept(vec![request])).await?.pop();
             let is_obsolete = match response.ok_or_else(crate::store::missing_response)? {
                 AcceptAnswer::Accepted(_) => true,
@@ -54,29 +54,35 @@ impl Jobs {
     }
 
     /// A worker's claim gives the record of a sent job the lifetime of an accepted one, for which `accept` stores no
-    /// entry. If the job waits for a retry, this gives the record an ordinary retention.
-    async fn release_retry(&self, key: &DedupKey) -> Result<(), StoreError> {
+    /// entry. If the job waits for a retry, this gives the record an ordinary retention, and returns the time until that
+    /// retry. A worker would otherwise run the copy before it is amended.
+    async fn release_retry(&self, key: &DedupKey) -> Result<Duration, StoreError> {
         let store = &self.shared.store;
-        let awaits_retry =
-            |record: Record| record.is_accepted() && matches!(record.phase, Phase::Released { .. });
-        if !store.call(store.get(key)).await?.is_some_and(awaits_retry)
-            || self.has_accepted_entry(key).await?
-        {
-            return Ok(());
+        let record = store.call(store.get(key)).await?;
+        let Some(Phase::Released { not_before }) =
+            record.filter(Record::is_accepted).map(|record| record.phase)
+        else {
+            return Ok(Duration::ZERO);
+        };
+        if self.has_accepted_entry(key).await? {
+            return Ok(Duration::ZERO);
         }
+        let delay = not_before.since(store.call(store.store_time()).await?);
         let retention = Policy::default().rules().retention;
         if let Ok(claim) = Operator::from_timed(store.clone()).claim_retaining(key, retention).await? {
+            // The delay is the copy's, because the rules of this claim allow none.
             store.call(store.settle(&claim, Transition::Release { delay: Duration::ZERO })).await?;
         }
-        Ok(())
+        Ok(delay)
     }
 
-    fn copy(&self, key: &DedupKey, sent: &Listed, delay: Duration) -> Option<AcceptRequest> {
+    fn copy(&self, key: &DedupKey, sent: &Listed) -> Option<AcceptRequest> {
         let queue = self.shared.queue.clone();
         let stored = DecodedEntry::read(&queue, &sent.body)?.key_and_fingerprint;
         let (key, fingerprint) = stored.filter(|(stored, _)| stored == key)?;
         let id = entry_id(&key);
-        let entry = Entry { queue, id, order: order_hash(id, &sent.body)?, delay, body: sent.body.clone() };
+        let order = order_hash(id, &sent.body)?;
+        let entry = Entry { queue, id, order, delay: Duration::ZERO, body: sent.body.clone() };
         Some(AcceptRequest { key, fingerprint, failed_in: None, entry })
     }
 

@@ -83,7 +83,7 @@ async fn consumer_that_waits_for_a_full_job_queue_stays_ready() {
         run_for(&fixture.clock, 2 * SECOND).await;
     }
     let health = running.worker.health().read();
-    assert!(health.ready && health.reasons.concat().contains("wait for \"mails\""), "{health:?}");
+    assert!(health.ready && health.reasons.concat().contains("wait for \"jobs:mails\""), "{health:?}");
 }
 
 #[tokio::test]
@@ -162,6 +162,20 @@ async fn erasure_spares_the_dead_letters_of_jobs_and_of_the_outbox_unless_they_a
     let pending = report.examples.iter().filter(|found| found.obstacle == Some(Obstacle::Pending));
     assert_eq!(pending.filter(|found| found.name.starts_with("dead letter")).count(), 2, "{report:?}");
 
-    let report = drive(&fixture.clock, operator.erase(&erasure.cancel_pending(true), &actor)).await.unwrap();
+    let erasure = erasure.cancel_pending(true);
+    let report = drive(&fixture.clock, operator.erase(&erasure, &actor)).await.unwrap();
+    assert_eq!((report.dead_letters, dead_letters().await), (2, 0), "{report:?}");
+
+    // The entries that held the keys remain until a worker or a relay removes them.
+    assert_eq!(report.remaining, 3, "{report:?}");
+    let _job_worker = fixture.start_gated();
+    let _relay = RunningRelay::for_destination(&fixture.store, &fixture.clock, &destination);
+    run_until(&fixture.clock, async || {
+        let all = fixture.store.queue().unwrap().look().await.unwrap();
+        all.iter().all(|counts| counts.waiting == 0)
+    })
+    .await;
+    let report = drive(&fixture.clock, operator.erase(&erasure, &actor)).await.unwrap();
     assert_eq!((report.remaining, dead_letters().await), (0, 0), "{report:?}");
+    assert_eq!(fixture.journal.count(&format!("end {ADDRESS}")), 0);
 }
