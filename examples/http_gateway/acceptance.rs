@@ -284,7 +284,7 @@ async fn reading_that_always_gets_500_blocks_its_sensor_until_an_operator_dead_l
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn reading_that_is_repeated_after_the_retention_gets_another_key() {
+async fn reading_that_is_repeated_after_the_retention_keeps_its_key() {
     let Some(site) = Site::start().await else { return };
     let mut gateway = site.boot();
     let id = "boiler/repeated/0".to_owned();
@@ -300,5 +300,5 @@ async fn reading_that_is_repeated_after_the_retention_gets_another_key() {
     let mut gateway = site.boot();
     assert_eq!(site.status(&gateway, reading(&id)).await, 202);
     gateway.process.until("the second request", |_| site.endpoint().attempts(&id) == 2);
-    assert_eq!(site.endpoint().stored, [id.as_str(); 2]);
+    assert_eq!(site.endpoint().stored, [id.as_str()]);
 }

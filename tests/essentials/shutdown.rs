@@ -264,7 +264,7 @@ async fn permanent_store_failure_stops_the_worker() {
         else {
             panic!("{failure_point}: {error:?}")
         };
-        let (health, cause) = (worker.health().read(), cause.to_string());
+        let (health, cause) = (worker.health().read_with_details(), cause.to_string());
         assert!(error.to_string().contains(&cause), "{failure_point}: {error}");
         assert!(
             !health.live && format!("{:?}", health.reasons).contains(&cause),

@@ -47,7 +47,7 @@ fn start_named(directory: &Path, broker: &mosquitto::Server, name: &str) -> Gate
 }
 
 #[test]
-fn gateways_with_different_names_forward_equal_readings_under_different_ids() {
+fn gateways_forward_equal_readings_under_different_ids_whatever_their_names() {
     let Some(program) = mosquitto::program_or_skip() else { return };
     let ids = ["north", "south", "north"].map(|name| {
         let (broker, directory) = (broker(&program), tempfile::tempdir().unwrap());
@@ -58,8 +58,7 @@ fn gateways_with_different_names_forward_equal_readings_under_different_ids() {
         gateway.until("the reading", |_| !uplink.lines().is_empty());
         uplink.lines()[0].split(' ').find(|property| property.starts_with("message-id:")).unwrap().to_owned()
     });
-    assert_ne!(ids[0], ids[1]);
-    assert_eq!(ids[0], ids[2]);
+    assert_eq!(std::collections::BTreeSet::from(ids).len(), 3);
 }
 
 #[test]

@@ -7,8 +7,7 @@
 //!   Here, a refused reading is dead-lettered, and an outage dead-letters nothing.
 //! - A 500 counts as an outage, so **a reading that always gets 500 blocks its sensor** until an operator runs
 //!   `einmal queue dead-letter uplink ID`. The ID is the request's idempotency key.
-//! - **A reading that its sensor repeats after the retention gets a new idempotency key.** If sensors do that, the
-//!   endpoint must deduplicate by the reading's `id`.
+//! - A reading that its sensor repeats after the retention is sent again, with the same idempotency key.
 //! - sled's memory grows with its IDs: 256 MB hold two million (`docs/reference/sizing.md`). Ten readings a second for
 //!   one day of retention are 864,000, which leaves memory for a backlog. At twice the rate, halve the retention.
 //! - `commit_interval` cuts the writes at that rate from 13 GB a day to 3 GB (measured as
@@ -112,7 +111,6 @@ async fn main() -> Result<()> {
     let config = config.max_bytes(1_500_000_000);
     let store = SledStore::open(config.commit_interval(Duration::from_secs(1)).build()?).await?;
     let policy = Policy::builder().retention(Duration::from_hours(24)).build()?;
-    // Gateways with the same scope would forward different readings under one ID.
     let scope = variable("DEVICE_NAME")?;
 
     // Both inputs must declare `shared_across_origins`, or Einmal warns that their IDs might collide.

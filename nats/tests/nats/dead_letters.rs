@@ -120,7 +120,7 @@ async fn message_stays_unacknowledged_until_a_stream_stores_its_dead_letter() {
     nats.send("orders.a", &[("Nats-Msg-Id", "a")], b"not JSON").await;
     let runs = Runs::default();
     let running = start(nats.config(), parses_json(&runs));
-    let issues = || running.worker().health().read().reasons.concat();
+    let issues = || running.worker().health().read_with_details().reasons.concat();
     running.until("the health issue", || Ok(issues().contains(DEAD_LETTER_SUBJECT))).await.unwrap();
     assert_eq!(nats.pending().await, Some(1));
     let error = collector(nats.server.address(), DEAD_LETTER_SUBJECT).await.unwrap_err();

@@ -113,7 +113,8 @@ async fn no_refusal_that_blocks_a_worker_passes_the_check() {
         let found = findings(&gateway, &queue, severity).await;
         assert!(found.iter().any(|finding| finding.to_string().contains(text)), "{text}: {found:?}");
         let running = start(builder(&gateway.endpoint, &queue), sleeping(200 * SECOND, &Runs::default()));
-        let is_reported = || Ok(running.worker().health().read().reasons.concat().contains(text));
+        let is_reported =
+            || Ok(running.worker().health().read_with_details().reasons.concat().contains(text));
         running.until(text, is_reported).await.unwrap();
         running.abandon().await;
     }

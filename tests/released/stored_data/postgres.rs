@@ -103,13 +103,8 @@ async fn migrate_and_check(release: Release) {
     let Some(server) = Server::find("postgres_dump_of_a_release_is_migrated").await else { return };
     let (released, database) = server.restore(release).await;
     let client = connect(&database).await;
-    // The dumps of later releases have all additive migrations.
-    let refusal = PostgresStore::connect(PostgresConfig::new(&database).unwrap()).await.err();
-    assert_eq!(refusal.is_some(), release <= Release::V0_1_2, "{refusal:?}");
-    assert!(
-        refusal.iter().all(|error| error.to_string().contains("lacks additive migrations")),
-        "{refusal:?}"
-    );
+    let refusal = PostgresStore::connect(PostgresConfig::new(&database).unwrap()).await.err().unwrap();
+    assert!(refusal.to_string().contains("lacks additive migrations"), "{refusal:?}");
     let before = seen_by_released_workers(&client, &released).await;
     migrate(&PostgresConfig::new(&database).unwrap()).await.unwrap();
     for (after, before) in seen_by_released_workers(&client, &released).await.iter().zip(&before) {
@@ -126,7 +121,7 @@ async fn database_identity_of_0_1_6_reveals_that_its_dump_was_restored() {
     let logs = Logs::default();
     let _capture = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
     let config = PostgresConfig::new(server.restore(Release::V0_1_6).await.1).unwrap();
-    let store = PostgresStore::connect(config).await.unwrap();
+    let store = PostgresStore::migrate_and_connect(config).await.unwrap();
     let user = Idempotent::without_handler(store, Settings::new(Scope::new("restored").unwrap())).unwrap();
     let key = DedupKey::new(Scope::new("restored").unwrap(), MessageId::new("a").unwrap());
     assert_eq!(user.run(&key, None, async || Ok::<_, ()>(7)).await.unwrap(), Answer::Ran(7));

@@ -94,9 +94,8 @@ impl Shop {
     }
 
     /// Waits until the replay has brought the topic to `receipts` records, and handles one more payment. Asserts that
-    /// the header let each receipt through once. Returns the payments that have a receipt, and how many more receipts
-    /// the consumer without the header has handled.
-    async fn finish(self, running: Running, receipts: i64, others: &[&str]) -> (Vec<String>, usize) {
+    /// both consumers handled each receipt once. Returns the payments that have a receipt.
+    async fn finish(self, running: Running, receipts: i64, others: &[&str]) -> Vec<String> {
         self.receipts.until_len(receipts).await;
         self.payments.publish(Duration::ZERO, &["new"]).await;
         for received in [&self.by_header, &self.by_id] {
@@ -106,8 +105,8 @@ impl Shop {
         self.receiver.stop().await.unwrap();
         let all = sorted([&[OLD, "new"][..], &IN_BACKUP, &LOST, others].concat());
         assert_eq!(sorted(self.by_header.lock().unwrap().clone()), all);
-        let repeated_by_id = self.by_id.lock().unwrap().len() - all.len();
-        (all, repeated_by_id)
+        assert_eq!(sorted(self.by_id.lock().unwrap().clone()), all);
+        all
     }
 }
 
@@ -200,10 +199,8 @@ async fn step_with_a_separate_store_recovers_from_a_restore() {
     shop.receipts.until_len(7 + 8).await;
     einmal(&address, &format!("{} --yes", page_command("redrive", "")));
 
-    let (paid, repeated_by_id) =
-        shop.finish(running, 7 + 9, &["failed", "retrying", "retrying-in-backup"]).await;
+    let paid = shop.finish(running, 7 + 9, &["failed", "retrying", "retrying-in-backup"]).await;
     assert_eq!(rows().await, sorted(paid.iter().map(String::as_str).chain(["failed-in-backup"])));
-    assert_eq!(repeated_by_id, IN_BACKUP.len() + LOST.len());
 }
 
 const INSERT: &str = "INSERT INTO ledger VALUES ($1)";
@@ -298,7 +295,7 @@ async fn recover_on_postgres(writer: Writer, incident: Incident) {
     let (running, pool) = start(&replacement).await;
 
     until_async("the lost rows", TIMEOUT, async || rows(&pool).await.len() >= 7).await;
-    let (paid, _) = shop.finish(running, 7 + 3, &[]).await;
+    let paid = shop.finish(running, 7 + 3, &[]).await;
     assert_eq!(rows(&pool).await, paid);
 }
 

@@ -240,8 +240,9 @@ async fn conflict_without_dead_letters_does_not_stop_the_later_events_of_its_web
     let provider = Provider::custom("acme", |_| Ok(Verified::Event(Some("1".into()))));
     let shop = Shop::new();
     let receiver = shop.waiting(one_sender(provider).format(JsonArray));
-    assert_eq!(shop.post(&receiver, &[r#"[{"a":1}]"#, r#"[{"a":2},{"b":1}]"#]).await, [200, 422]);
-    assert_eq!(shop.handled.lines().len(), 2);
+    let bodies = [&format!(r#"[{{"a":1}},{FAILS}]"#), r#"[{"a":2},{"b":1}]"#];
+    assert_eq!(shop.post(&receiver, &bodies).await, [500, 422]);
+    assert_eq!(shop.handled.lines(), [r#"{"a":1}"#, r#"{"b":1}"#]);
 }
 
 #[tokio::test]

@@ -247,7 +247,7 @@ async fn outage(transaction: Transaction) {
     let during = rig.send(BATCH);
     // A step's database is a dependency, whereas an inbox's is the store, without which the process can't work.
     let (issue, is_ready) = match transaction {
-        Step(..) => ("is waiting for its database", true),
+        Step(..) => ("a dependency is unavailable", true),
         _ => ("the store", false),
     };
     rig.until("health to report the outage", |rig| rig.reports(issue) && rig.health().ready == is_ready)

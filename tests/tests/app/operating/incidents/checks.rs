@@ -11,6 +11,8 @@ use crate::operating::sources::Source;
 pub(super) const KEYS: usize = 10;
 /// The message that scenarios dead-letter. Unless it holds its key, its redrive is out of order.
 pub(super) const DEAD_LETTER: usize = 1;
+/// Part of the error of an attempt that hung.
+pub(super) const TIME_LIMIT: &str = "time limit";
 
 pub(super) async fn publish(shop: &Deployment, numbers: impl IntoIterator<Item = usize>) {
     let message = |number: usize| json!({"id": number.to_string(), "item": number.to_string(), "key": (number % KEYS).to_string()});
@@ -39,14 +41,14 @@ pub(super) async fn assert_done(shop: &Deployment, numbers: impl IntoIterator<It
     assert_eq!(shop.receipts(), shop.effects());
 }
 
-/// Checks that health reports an issue with `text` within `minutes`. The handler's error must be only in the log.
+/// Checks that health reports an issue with `text` within `minutes`. The error of an attempt must be only in the log.
 pub(super) async fn assert_reported(shop: &Deployment, minutes: u32, text: &str) {
     let description = format!("a health issue with {text:?}");
     let is_reported = async || {
         let health = shop.health().await;
         assert!(!health.contains(ERROR), "{health}");
         match text {
-            ERROR => !health.is_empty() && !shop.logs.lines(&[ERROR]).is_empty(),
+            ERROR | TIME_LIMIT => !health.is_empty() && !shop.logs.lines(&[text]).is_empty(),
             text => health.contains(text),
         }
     };

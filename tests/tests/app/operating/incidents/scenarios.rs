@@ -7,8 +7,8 @@ use einmal_services::short_or_long;
 
 use super::Cell;
 use super::checks::{
-    DEAD_LETTER, KEYS, assert_dead_letter_is_the_only_error, assert_done, assert_ready, assert_reported,
-    has_started, publish, rows,
+    DEAD_LETTER, KEYS, TIME_LIMIT, assert_dead_letter_is_the_only_error, assert_done, assert_ready,
+    assert_reported, has_started, publish, rows,
 };
 use crate::operating::application::ERROR;
 use crate::operating::application::Handling::{Block, Fail, Hang, Reject, Succeed};
@@ -149,7 +149,7 @@ pub(super) async fn hanging_message(shop: &mut Deployment, cell: Cell) -> usize 
     assert_done(shop, unaffected(30, 1, waits_by_key)).await;
     // Health reports the attempt when it has failed, after five minutes. Without a worker, it reports the third.
     let minutes = if shop.source == Source::Wait { 18 } else { 6 };
-    assert_reported(shop, minutes, if cell == Cell::Own { "has been running" } else { "time limit" }).await;
+    assert_reported(shop, minutes, if cell == Cell::Own { "has been running" } else { TIME_LIMIT }).await;
     shop.set(Succeed);
     30
 }
