@@ -17,6 +17,7 @@ pub(crate) mod sqs;
 #[cfg(any(feature = "amqp", feature = "mqtt", feature = "nats"))]
 mod tls;
 
+use einmal::__private::{Followed, Following};
 #[cfg(any(feature = "kafka", feature = "amqp"))]
 use einmal::connect::environment;
 use einmal::worker::{Adapter, HealthCell, Lanes, Summary};
@@ -67,6 +68,18 @@ pub trait Source: Adapter<Letters: Send> + Send + 'static {
     /// Converts a build error, so that an [`InvalidSetting`] can be found by `downcast_ref`.
     #[doc(hidden)]
     fn explain(error: Self::Error) -> anyhow::Error;
+
+    /// Returns what a job queue needs to follow `worker`, or else why it can't, to complete "can't be followed, because".
+    #[doc(hidden)]
+    fn followed(_worker: &Self::Worker) -> Result<Followed, &'static str> {
+        Err("its source can't tell which messages have yet to be handled")
+    }
+
+    /// Returns the consumers that `worker` follows, if it is the worker of a job queue.
+    #[doc(hidden)]
+    fn following(_worker: &Self::Worker) -> Option<Following> {
+        None
+    }
 
     /// Prepares `worker` to run until `shutdown` is cancelled.
     #[doc(hidden)]
