@@ -15,6 +15,7 @@ use einmal::{DedupStore, Identify, InboxMode, InvalidSetting, Mode, ModeSwitch, 
 
 use self::ids::IdChoices;
 use crate::service::environment::PartKind;
+use crate::service::follows::Follower;
 use crate::service::scopes::ScopeUser;
 use crate::service::wiring::{BuildPart, ErasedHandler, Wiring};
 use crate::source::Source;
@@ -64,6 +65,8 @@ pub struct Consumer<K: Source> {
     /// The arguments of all calls of `scope`.
     scopes: Vec<String>,
     pub(crate) ids: IdChoices,
+    /// The consumers that a job queue follows.
+    pub(crate) follows: Vec<String>,
     drain: Option<Duration>,
     changes: Vec<Change<K>>,
 }
@@ -253,6 +256,7 @@ impl<K: Source> Consumer<K> {
             default_scope: None,
             scopes: Vec::new(),
             ids: IdChoices::default(),
+            follows: Vec::new(),
             drain: None,
             changes: Vec::new(),
         }
@@ -288,7 +292,7 @@ impl<K: Source> Consumer<K> {
 
     /// Builds the worker, and adds it to the service.
     fn build(self, wiring: &mut Wiring, handler: ErasedHandler) -> anyhow::Result<()> {
-        let Self { source, dead_letters, default_scope, scopes, ids, drain, changes } = self;
+        let Self { source, dead_letters, default_scope, scopes, ids, follows, drain, changes } = self;
         source.check()?;
         let name = source.describe();
         let is_jobs = source.job_queue().is_some();
@@ -339,6 +343,7 @@ impl<K: Source> Consumer<K> {
             builder.lease(),
             PartKind::Consumer,
         );
+        let scope = set_scope.map_or(declared_scope.as_str(), Scope::as_str).to_owned();
         let user = ScopeUser::consumer(&name, declared_scope, set_scope, handler.type_id);
         let builder = builder.with_overrides(overrides);
         let run = (handler.into_run)();
@@ -346,6 +351,10 @@ impl<K: Source> Consumer<K> {
 
         if !is_jobs && !wiring.store.capabilities().shared {
             log_local_store(&name);
+        }
+        wiring.follows.candidates.push((scope, K::followed(&worker)));
+        if let Some(worker) = K::following(&worker).filter(|_| !follows.is_empty()) {
+            wiring.follows.followers.push(Follower { name: name.clone(), worker, follows });
         }
         let (health, run) = K::start(worker, wiring.stop.clone());
         wiring.scopes.add(user)?;

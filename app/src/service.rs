@@ -10,6 +10,7 @@
 pub(crate) mod actix;
 pub(crate) mod environment;
 pub(crate) mod failure;
+pub(crate) mod follows;
 pub(crate) mod handle;
 mod health;
 #[cfg(feature = "http")]

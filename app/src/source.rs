@@ -72,7 +72,7 @@ pub trait Source: Adapter<Letters: Send> + Send + 'static {
     /// Returns what a job queue needs to follow `worker`, or else why it can't, to complete "can't be followed, because".
     #[doc(hidden)]
     fn followed(_worker: &Self::Worker) -> Result<Followed, &'static str> {
-        Err("its source can't tell which messages have yet to be handled")
+        Err("only Kafka, RabbitMQ, NATS and accepted webhooks can tell which messages have yet to be handled")
     }
 
     /// Returns the consumers that `worker` follows, if it is the worker of a job queue.

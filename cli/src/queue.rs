@@ -6,7 +6,7 @@ mod retries;
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
-use einmal::__private::{ONLY_COPY_WARNING, is_destination, is_only_copy};
+use einmal::__private::{ONLY_COPY_WARNING, describe_held_jobs, is_destination, is_only_copy};
 use einmal::operator::{EntryChange, EntryState, QueueEntry, RetryAction, error_heading};
 use serde_json::json;
 
@@ -169,6 +169,17 @@ async fn explain_wait(store: &Store, queue: &str) -> Result<()> {
     Ok(())
 }
 
+async fn explain_held_jobs(store: &Store, queue: Option<&str>) -> Result<()> {
+    let lines = describe_held_jobs(&store.operator, queue).await?;
+    for line in &lines {
+        errln!("The {}.", text::sanitize_with_limit(line.as_bytes(), usize::MAX));
+    }
+    if !lines.is_empty() {
+        errln!("Run one without waiting: einmal queue run-now QUEUE ID");
+    }
+    Ok(())
+}
+
 /// Says what `run-now` can't end, because a relay has it only in its own memory.
 fn explain_relay_pause() {
     errln!(
@@ -191,6 +202,7 @@ async fn list_queues(global: &GlobalArgs, store: &Store) -> Result<Exit> {
         for (name, error) in store.operator.destination_outages().await? {
             errln!("{}", stats::describe_outage(&name, &error));
         }
+        explain_held_jobs(store, None).await?;
         errln!("\nList a queue's entries:  einmal queue list QUEUE");
         errln!("Group retries by error:  einmal queue retries");
     }
@@ -224,6 +236,7 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
     if let Some(error) = store.operator.destination_outages().await?.get(queue) {
         errln!("{}", stats::describe_outage(queue, error));
     }
+    explain_held_jobs(store, Some(queue)).await?;
     if after.is_some() {
         errln!("Showing the first {limit}. Raise --limit to see more.");
     } else if entries.is_empty() {
@@ -368,6 +381,9 @@ const fn effect(entry: &QueueEntry, action: Action, is_for_destination: bool) ->
         (Action::DeadLetter, _) => RetryAction::DeadLetter.effect(),
         (Action::RunNow, _) if entry.held_by.is_some() => {
             "It can't run before the earlier messages of its key."
+        }
+        (Action::RunNow, EntryState::Waiting) if entry.can_run_now && !is_for_destination => {
+            "It runs without waiting for the earlier messages of the consumers that its queue follows."
         }
         (Action::RunNow, _) => "It skips the rest of its delay.",
         (Action::Cancel, EntryState::Running) if entry.key.is_some() => {

@@ -177,6 +177,7 @@ impl Plan {
             wiring.hands_out_routes = owner == Owner::Application;
         }
         self.parts.into_iter().try_for_each(|build| build(&mut wiring))?;
+        std::mem::take(&mut wiring.follows).connect()?;
         #[cfg(any(feature = "api", feature = "webhook"))]
         let (routes, mounted) = super::mounted::hand_out(&mut wiring);
         #[cfg(not(any(feature = "api", feature = "webhook")))]

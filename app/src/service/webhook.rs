@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::routing::post_service;
-use einmal::__private::check_webhook;
+use einmal::__private::{Followed, check_webhook};
 use einmal::jobs::JobWorker;
 use einmal::worker::Overrides;
 use einmal::{DedupStore, InvalidSetting, Policy, SystemClock};
@@ -95,6 +95,8 @@ fn waiting(path: String, receiver: WebhookReceiverBuilder, build: Box<BuildWaiti
         let overrides = |scope: &str, policy| read_overrides(wiring, scope, policy, PartKind::WaitingWebhook);
         let receiver = build(receiver.with_overrides(overrides))?;
         wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
+        let refusal = "its sender keeps the events that are not handled yet: use `accept_webhook`";
+        wiring.follows.candidates.push((path.to_owned(), Err(refusal)));
         Ok(receiver)
     })
 }
@@ -109,7 +111,13 @@ fn accepting(
         let overrides =
             |scope: &str, policy| read_overrides(wiring, scope, policy, PartKind::AcceptedWebhook);
         let receiver = receiver.with_overrides(overrides);
+        let has_order = receiver.__private_may_have_order();
         let (receiver, worker) = build(receiver, wiring)?;
+        let followed = match has_order {
+            true => Followed::from_accepted(&worker),
+            false => Err("its events have no ordering key: call `ordering_key_at` or `ordering_key` on it"),
+        };
+        wiring.follows.candidates.push((path.to_owned(), followed));
         let health = worker.health().clone();
         let stop = wiring.stop_serving.clone();
         let user = ScopeUser::webhook(path, worker.jobs().name(), handler_type);

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use super::environment::Variables;
+use super::follows::Follows;
 use super::scopes::Scopes;
 use crate::handler::IntoHandler;
 
@@ -71,6 +72,7 @@ pub(crate) struct Wiring {
     pub(crate) health: Vec<(String, HealthCell)>,
     /// The scopes of the workers so far.
     pub(crate) scopes: Scopes,
+    pub(crate) follows: Follows,
     #[cfg(feature = "http")]
     pub(crate) mounts: Vec<super::http::Mount>,
     /// Whether the routes are mounted on a server that the service can't stop.
@@ -105,6 +107,7 @@ impl Wiring {
             parts: Vec::new(),
             health: health.into_iter().collect(),
             scopes: Scopes::default(),
+            follows: Follows::default(),
             #[cfg(feature = "http")]
             mounts: Vec::new(),
             #[cfg(any(feature = "api", feature = "webhook"))]

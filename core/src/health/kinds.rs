@@ -50,6 +50,7 @@ kinds! {
         ExpiredMessages = "expired messages",
         MixedOrigins = "mixed_origins",
         JobOrder = "job order",
+        HeldJobs = "held jobs",
         NoOrderingKeys = "no ordering keys",
         CompetingConsumers = "competing consumers",
         Redrive = "redrive",

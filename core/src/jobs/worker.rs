@@ -1,6 +1,6 @@
 //! [`JobWorker`]: an ordinary worker whose source is a job queue in the store.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, OnceLock, PoisonError};
 
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::Jobs;
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
+use crate::flow::Flow;
 use crate::handler::{BatchHandler, Batched, Handler};
 use crate::message::delivery::Delivery;
 use crate::mode::Mode;
@@ -15,6 +16,7 @@ use crate::settings::Settings;
 use crate::store::queue::QueueName;
 use crate::worker::builder::build_worker;
 use crate::worker::builder::choices::OrderChoice;
+use crate::worker::follow::Gate;
 use crate::worker::stored::queue_source;
 use crate::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
@@ -72,6 +74,8 @@ pub struct JobWorker {
     jobs: Jobs,
     prepare: fn(Delivery) -> Delivery,
     ended: CancellationToken,
+    /// Set if the queue follows consumers.
+    pub(crate) gate: Arc<OnceLock<Gate>>,
 }
 
 impl Jobs {
@@ -199,7 +203,17 @@ impl JobWorker {
     pub(super) fn new(worker: Worker, jobs: Jobs) -> Self {
         *jobs.shared.flow.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(worker.flow());
         jobs.shared.cancelled_retention.get_or_init(|| worker.flow().policy.rules().retention);
-        Self { worker, jobs, prepare: std::convert::identity, ended: CancellationToken::new() }
+        Self {
+            worker,
+            jobs,
+            prepare: std::convert::identity,
+            ended: CancellationToken::new(),
+            gate: Arc::default(),
+        }
+    }
+
+    pub(crate) fn flow(&self) -> &Arc<Flow> {
+        self.worker.flow()
     }
 
     /// For adapters that reject messages before they reach the handler.
@@ -262,7 +276,13 @@ impl JobWorker {
     async fn work(&self, shutdown: CancellationToken) -> Result<Summary, WorkerError> {
         let Jobs { shared, scope } = &self.jobs;
         let (sender, receiver) = queue_source::channel();
-        let source = self.worker.queue_source(shared.store.clone(), scope, &shared.fill_level, self.prepare);
+        let source = self.worker.queue_source(
+            shared.store.clone(),
+            scope,
+            &shared.fill_level,
+            self.prepare,
+            self.gate.get(),
+        );
         let closing = shutdown.child_token();
         let monitor = &shared.monitor;
         monitor.set_worker_stopped(false);

@@ -6,6 +6,7 @@ pub(crate) mod content;
 pub(crate) mod deliveries;
 mod detach;
 mod erase;
+pub(crate) mod held_jobs;
 pub(crate) mod holders;
 mod inspect;
 pub(crate) mod locate;

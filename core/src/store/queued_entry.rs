@@ -45,6 +45,8 @@ pub(crate) struct QueuedEntry {
     pub(crate) run: Arc<EntryRun>,
     /// Whether the entry stays as a placeholder if its message is dead-lettered.
     pub(crate) can_hold_key: bool,
+    /// Whether it is a job that may have waited for the consumers which its queue follows.
+    pub(crate) follows_consumers: bool,
     /// Whether even a short delay is spent in the store.
     pub(crate) waits_in_store: bool,
     /// The history that the entry has, or gets when it returns to the store.

@@ -12,6 +12,7 @@
 //! | `einmal:reports` | the status of one worker | JSON |
 //! | `einmal:endpoints` | the status of the webhooks in wait mode and the HTTP routes of one process | JSON |
 //! | `einmal:deliveries` | the messages that one relay is delivering to one destination | JSON |
+//! | `einmal:held-jobs` | the consumers for which the due jobs of one worker wait | JSON |
 //! | `einmal:checkpoints` | a broker's counters, from which a worker derives the discarded messages | JSON |
 //! | `einmal:history` | what one worker did in about a minute, or the sum of older rows | JSON |
 //! | `einmal:growth` | the numbers of IDs that one process has stored during a few hours | JSON |

@@ -16,5 +16,5 @@ mod sampler;
 mod source_end;
 
 pub use self::followed::{Followed, Following};
-pub(crate) use self::gate::Gate;
+pub(crate) use self::gate::{Decision, Gate};
 pub use self::source_end::{EndSampler, SourceEnd};

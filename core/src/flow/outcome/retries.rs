@@ -1,6 +1,7 @@
 //! The settings of durable retries, in which a message that must wait moves into the store's queue.
 
 pub(in crate::flow) mod first_attempt;
+pub(crate) mod held_job;
 pub(in crate::flow) mod other_sources;
 pub(crate) mod placeholder;
 pub(crate) mod plan;

@@ -112,7 +112,8 @@ impl Operator {
     }
 
     /// Makes a scheduled [entry](Self::entry) due immediately, and records that in the audit log. A delayed message
-    /// goes behind the messages of its ordering key that are already due. A retry keeps its position.
+    /// goes behind the messages of its ordering key that are already due. A retry keeps its position. A due job that
+    /// waits for a consumer which its queue follows runs without waiting.
     ///
     /// # Errors
     /// See [`entry`](Self::entry).
@@ -123,6 +124,11 @@ impl Operator {
             Some(Inspected { kind: Kind::Placeholder, .. }) => return Ok(EntryChange::Refused(PLACEHOLDER)),
             Some(inspected) if inspected.entry.held_by.is_some() => return Ok(HELD),
             Some(inspected) if !inspected.entry.can_run_now => return Ok(NOT_SCHEDULED),
+            Some(Inspected { stored, waits_for_consumer: true, .. }) => {
+                self.audit_entry(actor, "run-now", &queue, &stored).await?;
+                self.release_job(&queue, &stored).await?;
+                return Ok(EntryChange::Applied);
+            }
             Some(Inspected { stored, .. }) if stored.block.is_some() => {
                 return self.change_retry(&queue, &stored, RetryAction::RetryNow, actor).await;
             }

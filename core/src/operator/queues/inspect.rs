@@ -86,6 +86,8 @@ pub(super) struct Inspected {
     pub(super) entry: QueueEntry,
     pub(super) record: Option<Record>,
     pub(super) kind: Kind,
+    /// Whether it is a due job that a followed consumer holds back.
+    pub(super) waits_for_consumer: bool,
 }
 
 /// An entry's state, and the time until it is due. The time is zero if it has passed or is not known.
@@ -172,6 +174,8 @@ impl Operator {
         let can_fail = stored.refusal_to_fail(record.as_ref()).is_none();
         // `run-now` succeeds on a failed outbox message even if its backoff has just ended.
         let is_relays_retry = stored.is_for_destination() && stored.awaits_retry();
+        let waits_for_consumer =
+            is_changeable && held_by.is_none() && self.waits_for_consumer(queue, &stored).await?;
         let entry = QueueEntry {
             id: stored.id(),
             handle: stored.handle.clone(),
@@ -187,13 +191,14 @@ impl Operator {
             bytes: body.len(),
             cancel_requested,
             can_cancel: kind.refusal_to_cancel(state).is_none() && !cancel_requested,
-            can_run_now: is_changeable && (state == EntryState::Scheduled || is_relays_retry),
+            can_run_now: is_changeable
+                && (state == EntryState::Scheduled || is_relays_retry || waits_for_consumer),
             can_dead_letter: stored.is_for_destination() && kind != Kind::Placeholder
                 || is_changeable && can_fail,
             dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
             held_by,
         };
-        Ok(Inspected { stored, entry, record, kind })
+        Ok(Inspected { stored, entry, record, kind, waits_for_consumer })
     }
 
     /// Looks up whether the ordering key of a due entry is blocked. The key's first entry is returned with its block,

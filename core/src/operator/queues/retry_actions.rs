@@ -10,6 +10,7 @@ use super::blocked::BlockedScan;
 use super::{EntryChange, EntryState, Inspected, Kind, PLACEHOLDER, StoredEntry, user_queue};
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
+use crate::flow::outcome::retries::held_job;
 use crate::operator::{Actor, Decided, Operator, Result, join_calls};
 use crate::outcome::FailReason;
 use crate::queue_format::entry_id;
@@ -90,7 +91,7 @@ impl Operator {
                     .await?;
             }
             let decided =
-                join_calls(page.iter().map(|stored| self.prepare_record(stored, action, actor)).collect())
+                join_calls(page.iter().map(|stored| self.prepare(&queue, stored, action, actor)).collect())
                     .await?;
             let changed = page.iter().zip(decided).filter(|(_, decided)| *decided == Decided::Done);
             let orders: Vec<_> = changed.map(|(stored, _)| stored.order()).collect();
@@ -133,7 +134,7 @@ impl Operator {
         actor: &Actor,
     ) -> Result<EntryChange> {
         self.audit_entry(actor, action.name(), queue, stored).await?;
-        Ok(match self.prepare_record(stored, action, actor).await? {
+        Ok(match self.prepare(queue, stored, action, actor).await? {
             Decided::Done => {
                 self.wake_keys(queue, stored.block.iter().map(|block| block.order).collect()).await?;
                 EntryChange::Applied
@@ -141,6 +142,24 @@ impl Operator {
             Decided::Absent => EntryChange::NotFound,
             Decided::Refused(reason) => EntryChange::Refused(reason),
         })
+    }
+
+    async fn prepare(
+        &self,
+        queue: &QueueName,
+        stored: &StoredEntry,
+        action: RetryAction,
+        actor: &Actor,
+    ) -> Result<Decided, StoreError> {
+        let decided = self.prepare_record(stored, action, actor).await?;
+        // No worker would claim the job, and so dead-letter it, while a consumer holds it back.
+        if action == RetryAction::DeadLetter
+            && decided == Decided::Done
+            && held_job::is_waiting(&stored.listed.history)
+        {
+            self.release_job(queue, stored).await?;
+        }
+        Ok(decided)
     }
 
     /// Changes the record so that the worker's next claim carries out `action`.

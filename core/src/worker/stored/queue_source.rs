@@ -11,6 +11,7 @@
 mod ack;
 mod demand;
 mod entries;
+mod held_back;
 mod look_ahead;
 mod membership;
 mod next;
@@ -42,6 +43,7 @@ use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{QueueName, Shard};
 use crate::store::taken_entries::TakenEntries;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
+use crate::worker::follow::Gate;
 use crate::worker::input::erased::ErasedIncoming;
 use crate::worker::{Shared, Worker};
 
@@ -99,6 +101,8 @@ pub(crate) struct QueueSource<'a> {
     /// Notified when this process adds entries. All its workers of the queue share it.
     arrivals: Arc<Notify>,
     role: Role,
+    /// `None` unless the queue follows consumers.
+    gate: Option<&'a Gate>,
 }
 
 impl Worker {
@@ -109,9 +113,10 @@ impl Worker {
         scope: &'a Scope,
         fill_level: &'a FillLevel,
         prepare: fn(Delivery) -> Delivery,
+        gate: Option<&'a Gate>,
     ) -> QueueSource<'a> {
         let source = QueueSource::new(&self.shared, store, fill_level);
-        QueueSource { scope, prepare, role: Role::Jobs, ..source }
+        QueueSource { scope, prepare, role: Role::Jobs, gate, ..source }
     }
 }
 
@@ -150,6 +155,7 @@ impl<'a> QueueSource<'a> {
             in_flight,
             arrivals,
             role: Role::Consumer,
+            gate: None,
         }
     }
 
@@ -169,9 +175,16 @@ impl<'a> QueueSource<'a> {
                 .into_iter()
                 .for_each(|kind| self.issue(kind).clear());
         });
+        let follow = async {
+            match self.gate {
+                Some(gate) => Box::pin(gate.run(&self.shared.health)).await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
             biased;
             ended = self.renew_leases() => ended,
+            never = follow => match never {},
             ended = self.take(worker) => ended,
         }
     }
@@ -194,6 +207,10 @@ impl<'a> QueueSource<'a> {
                 _ if permits.is_none() => continue,
                 Role::Consumer if is_pooled => self.take_stored(&demand, &mut share).await,
                 _ => self.take_from_shards().await.map(|batch| Some(batch.into())),
+            };
+            let batch = match (batch, self.gate) {
+                (Ok(Some(batch)), Some(gate)) => Box::pin(self.hold_back(gate, batch)).await,
+                (batch, _) => batch,
             };
             let Some(batch) = batch.transpose() else { continue };
             let Some(batch) = self.issue(QueueIssueKind::Take).track_store_call(batch)? else {

@@ -540,6 +540,13 @@ impl WebhookReceiverBuilder {
         Some((self.scope().ok().filter(|_| is_enforced)?, self.identify()))
     }
 
+    /// For `einmal-app`: returns whether accepted events can have ordering keys, which a format may provide too.
+    #[doc(hidden)]
+    #[must_use = "this only reads the settings"]
+    pub const fn __private_may_have_order(&self) -> bool {
+        !self.ordering_keys.is_empty() || self.format.is_some()
+    }
+
     fn identify(&self) -> Identify {
         let identify = id_sources(&self.provider);
         if self.is_shared_across_origins { identify.shared_across_origins() } else { identify }

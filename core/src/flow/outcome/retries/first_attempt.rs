@@ -24,8 +24,8 @@ const MARGIN: Duration = Duration::from_secs(86_400);
 
 /// Returns whether the entry's deadline leaves out its wait.
 pub(in crate::flow) fn applies(flow: &Flow, entry: &QueuedEntry) -> bool {
-    // A dead letter can hold its key for longer than any deadline.
-    (!flow.retries.durable_limits.includes_time_behind || entry.can_hold_key)
+    // A dead letter or a followed consumer can hold it for longer than any deadline.
+    (!flow.retries.durable_limits.includes_time_behind || entry.can_hold_key || entry.follows_consumers)
         && plan::is_durable(flow, Some(entry))
         && !entry.has_other_source
 }

@@ -75,6 +75,7 @@ impl QueueSource<'_> {
                 && decoded
                     .as_ref()
                     .is_some_and(|decoded| !self.shared.flow.origins.may_read(decoded.delivery.position())),
+            follows_consumers: self.gate.is_some(),
             run: Arc::clone(run),
             waits_in_store: self.is_durable() || run.lane.is_some(),
             history: Mutex::new(history),

@@ -63,7 +63,7 @@ impl QueueSource<'_> {
         }
     }
 
-    async fn hand_back(&self) -> Result<(), StoreError> {
+    pub(super) async fn hand_back(&self) -> Result<(), StoreError> {
         let taken = &self.in_flight.taken;
         if taken.begin_hand_back() {
             // This is a separate call, because skipping a declined entry would keep its reservation.
