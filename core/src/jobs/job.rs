@@ -11,9 +11,9 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::JobError;
-use crate::clock::Clock;
+use crate::clock::{Clock, Timestamp};
 use crate::message::delivery::Delivery;
-use crate::message::expiry::expiry_header;
+use crate::message::expiry::{self, expiry_header};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::format::Part;
 use crate::message::id::DedupKey;
@@ -140,6 +140,24 @@ impl Job {
     pub const fn not_before(mut self, time: SystemTime) -> Self {
         self.start = Start::At(time);
         self
+    }
+
+    /// Lets the job expire at `time`. If its handler is about to start after that, even for a retry, the job is
+    /// dead-lettered instead, unless the worker's policy sets another [`OnExpired`](crate::OnExpired).
+    ///
+    /// Neither a duplicate nor [`reschedule`](super::Jobs::reschedule) changes the expiry time.
+    ///
+    /// ```
+    /// use std::time::{Duration, SystemTime};
+    ///
+    /// let valid_until = SystemTime::now() + Duration::from_secs(600);
+    /// let job = einmal::jobs::Job::new("login-code-17", "ada@example.com").expires_at(valid_until);
+    /// ```
+    #[doc(alias("ttl", "expiration", "expires_after"))]
+    pub fn expires_at(self, time: SystemTime) -> Self {
+        let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let (name, value) = expiry::header_for(Timestamp::MIN.after(since_1970));
+        self.header(name, value)
     }
 
     /// Sets the fingerprint that a duplicate must match. By default it is that of the payload, and `None` disables

@@ -469,7 +469,8 @@ impl Delivery {
     }
 
     /// Returns when the message expires, if its publisher has set MQTT's message expiry interval, RabbitMQ's
-    /// `expiration` or NATS's `Nats-TTL`. [`OnExpired`](crate::OnExpired) decides whether it still runs after that.
+    /// `expiration`, NATS's `Nats-TTL` or a job's [`expires_at`](crate::jobs::Job::expires_at).
+    /// [`OnExpired`](crate::OnExpired) decides whether it still runs after that.
     #[doc(alias("deadline", "ttl", "expiration"))]
     #[must_use]
     pub fn expires_at(&self) -> Option<Timestamp> {

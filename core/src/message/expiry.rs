@@ -25,7 +25,12 @@ pub fn with_ttl(delivery: Delivery, start: Timestamp, ttl: Option<Duration>) -> 
 /// Returns the header to add when `delivery` is stored or republished. [`Delivery::with_headers`] reads it back.
 #[must_use]
 pub fn expiry_header(delivery: &Delivery) -> Option<(&'static str, String)> {
-    delivery.expires_at().map(|at| (HEADER, at.as_micros().to_string()))
+    delivery.expires_at().map(header_for)
+}
+
+/// Returns the header of a message that expires `at` that time. If a message has several, the last one counts.
+pub(crate) fn header_for(at: Timestamp) -> (&'static str, String) {
+    (HEADER, at.as_micros().to_string())
 }
 
 /// Removes the header, and returns its time. A malformed header stays.

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::queue::{EntryId, EntryLocation, History, NoteRequest, QueueName};
 use super::taken_entries::Ticket;
 use super::timed::TimedStore;
+use crate::clock::Timestamp;
 use crate::error::StoreError;
 
 /// How often a handler that awaits a cancellation request polls the store.
@@ -75,9 +76,18 @@ impl QueuedEntry {
 
     /// Returns the time since the entry became due, without any downtime that the store ignores.
     pub(crate) fn age(&self) -> Duration {
-        let (taken_at, age) = self.taken;
-        let age = age.saturating_add(self.store.clock.monotonic().saturating_sub(taken_at));
+        let age = self.age_with_downtime();
         self.store.timeline().map_or(age, |timeline| timeline.without_gaps(age))
+    }
+
+    fn age_with_downtime(&self) -> Duration {
+        let (taken_at, age) = self.taken;
+        age.saturating_add(self.store.clock.monotonic().saturating_sub(taken_at))
+    }
+
+    /// Returns the store time at which the entry became due, or `None` unless the store is embedded.
+    pub(crate) fn due_at(&self) -> Option<Timestamp> {
+        Some(self.store.timeline()?.ago(self.age_with_downtime()))
     }
 
     /// Returns the part of its age that counts towards its deadline.

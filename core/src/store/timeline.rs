@@ -90,7 +90,12 @@ impl Timeline {
 
     /// Takes the gaps out of an age in store time.
     pub(crate) fn without_gaps(&self, age: Duration) -> Duration {
-        self.age_of(before(self.time.now(), age))
+        self.age_of(self.ago(age))
+    }
+
+    /// Returns the store time that lies `age` in the past.
+    pub(crate) fn ago(&self, age: Duration) -> Timestamp {
+        before(self.time.now(), age)
     }
 
     /// Converts the store time `at` to a date. The two differ permanently once the wall clock has been corrected.

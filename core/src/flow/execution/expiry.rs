@@ -22,7 +22,7 @@ use crate::names;
 use crate::outcome::{EXPIRED, FailReason};
 use crate::policy::OnExpired;
 use crate::store::dates::Date;
-use crate::store::queued_entry::EntryKind;
+use crate::store::queued_entry::{EntryKind, QueuedEntry};
 
 const ADVICE: &str =
     "to dead-letter such messages, use `Enforce` mode, and leave the policy's `on_expired` unset";
@@ -108,7 +108,7 @@ impl Expiry {
             return None;
         }
         // The record of a redriven message is newer than its expiry time.
-        let arrived_at = if is_redriven { Timestamp::MIN } else { held.claim.first_at };
+        let arrived_at = if is_redriven { Timestamp::MIN } else { arrival(held) };
         let sent_at = delivery.sent_at().filter(|sent_at| *sent_at <= at);
         let is_claimed = held.claim.fence != Fence::default();
         let timeline = flow.client.store.timeline().filter(|_| is_claimed);
@@ -123,6 +123,14 @@ impl Expiry {
     fn left(&self) -> Duration {
         self.at.since(self.now)
     }
+}
+
+/// Returns the store time at which a message was first stored. A job that was stored with a transaction has no record
+/// until its first claim, so the age of its entry comes closer.
+fn arrival(held: &HeldClaim) -> Timestamp {
+    let first_at = held.claim.first_at;
+    let sent_job = held.queued.as_deref().filter(|entry| entry.id.is_indexed());
+    sent_job.and_then(QueuedEntry::due_at).map_or(first_at, |due_at| due_at.min(first_at))
 }
 
 /// Returns the expiry of a message that is dead-lettered when it expires.

@@ -3,6 +3,7 @@
 
 mod amend;
 mod embedded_stores;
+mod expiry;
 mod limits;
 mod sent;
 mod warnings;
