@@ -298,6 +298,8 @@ impl PolicyBuilder {
     }
 
     /// Sets the number of crashes after which a message is dead-lettered, from 1 to 1,000. The default is 5.
+    ///
+    /// A crash does not count if the message has finished a new [step](crate::Steps) since its previous crash.
     pub const fn max_crashes(mut self, crashes: u32) -> Self {
         self.0.max_crashes = Some(crashes);
         self

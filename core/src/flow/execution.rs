@@ -2,6 +2,7 @@
 
 pub(super) mod attempt;
 pub(crate) mod batch;
+pub(crate) mod crash_loop;
 mod early_messages;
 pub(super) mod expiry;
 pub(super) mod isolation;

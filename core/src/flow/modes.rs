@@ -20,6 +20,7 @@ use sha2::{Digest, Sha256};
 
 use super::claim::{Claimed, NoLease, Subject};
 use super::disposition::{Disposition, Later, Settled, Unsettled};
+use super::execution::crash_loop;
 use super::reports::observed::Observation;
 use super::{AttemptError, Flow, Lease, Message};
 use crate::claim::{Failing, SettleAnswer, Stage, Standing, Token};
@@ -65,6 +66,8 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
             tracing::debug!(position = at, %problem, "the message has no usable ID, but runs in this mode");
             Observation::Rejected
         }
+        // Steps are not read in this mode, so every crash counts.
+        (Ok(lease), _) if crash_loop::has_reached_limit(flow, lease.claim()) => Observation::DeadLetter,
         (Ok(lease), _) if lease.claim().stage == Stage::Run => Observation::Run,
         (Ok(_), _) => Observation::DeadLetter,
         (Err(NoLease::Behind | NoLease::Duplicate(_) | NoLease::SettledByBatch(_)), _) => return claimed,

@@ -20,6 +20,7 @@ use crate::clock::jittered;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::claim::{self, NoLease, Subject};
 use crate::flow::disposition::{Later, Unsettled};
+use crate::flow::execution::crash_loop;
 use crate::flow::write::writer::WaitLimit;
 use crate::flow::{self, CommitResult, Completion, Flow, Lease};
 use crate::handler::{Effect, Reply, Steps};
@@ -312,6 +313,19 @@ async fn start_work(
         // There is no message to publish here, so the dead letter stays pending for the consumer that has it.
         lease.release().await;
         return Err(NotStarted::Failed(reason));
+    }
+    // A consumer's message with this key may have crashed its process.
+    if crash_loop::is_suspected(flow, &lease) {
+        let not_started = match Box::pin(crash_loop::check(flow, &mut lease)).await {
+            Ok(false) => None,
+            Ok(true) => Some(NotStarted::Failed(FailReason::CrashLoop)),
+            Err(Unsettled::Store(error)) => Some(NotStarted::Store(error)),
+            Err(_) => Some(NotStarted::InProgress(Duration::ZERO)),
+        };
+        if let Some(not_started) = not_started {
+            lease.release().await;
+            return Err(not_started);
+        }
     }
     lease.start();
     Ok(lease)

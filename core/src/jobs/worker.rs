@@ -41,7 +41,8 @@ pub enum JobLetters {
 /// A job that another process enqueued starts up to 250 ms later than a local job.
 ///
 /// A job that was interrupted twice runs in isolation for its first second only, so that a long job does not block the
-/// queue. Long jobs that are repeatedly interrupted together are therefore all dead-lettered after the seventh crash.
+/// queue. Long jobs that are repeatedly interrupted together are therefore all dead-lettered after the seventh crash,
+/// unless they keep finishing [steps](crate::Steps).
 ///
 /// # Examples
 ///

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::steps::StoredStep;
+use crate::claim::Claim;
 use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
 
@@ -13,6 +14,19 @@ const VERSION: u8 = 1;
 /// A claim numbers its writes from here if it stores a doubt before each call. A step with such a revision shows that
 /// the stored steps account for every interruption of its generation. This is a stored format.
 pub(crate) const RECORDS_CALLS: u32 = 1 << 30;
+/// Above [`RECORDS_CALLS`], each crash of a generation has a block of this many revisions. The isolated claims that lead
+/// up to the crash number their writes in its block, and other claims use block 0. This is a stored format.
+const REVISIONS_PER_CRASH: u32 = 1 << 18;
+
+/// Returns the revision after which `claim` numbers its writes. An isolated claim follows an interruption, so it stores
+/// its doubts in advance anyway.
+pub(crate) fn first_revision(claim: &Claim) -> u32 {
+    if !claim.alone {
+        return 0;
+    }
+    let next_crash = claim.counters.crashes.saturating_add(1).min(RECORDS_CALLS / REVISIONS_PER_CRASH - 1);
+    RECORDS_CALLS + next_crash * REVISIONS_PER_CRASH
+}
 
 /// What is recorded about a [step](crate::Steps).
 // The order of the variants is part of the stored format.
@@ -49,6 +63,13 @@ impl StoredStep {
     pub(crate) fn needs_operator(&self) -> bool {
         StepValue::decode(&self.value)
             .is_some_and(|value| value.state == StepState::Started && value.result.is_empty())
+    }
+
+    /// If the step has finished in an isolated attempt, returns the number of the next crash after that, starting at 1.
+    pub(crate) fn excused_crash(&self) -> Option<u32> {
+        let number = self.revision.checked_sub(RECORDS_CALLS)? / REVISIONS_PER_CRASH;
+        let is_finished = matches!(self.state(), Some(StepState::Done | StepState::DoneWithoutResult));
+        (number > 0 && is_finished).then_some(number)
     }
 
     pub(crate) fn doubt(&self) -> Option<Doubt> {

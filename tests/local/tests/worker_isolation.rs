@@ -13,6 +13,9 @@
     reason = "a test reports a fault by failing"
 )]
 
+#[path = "worker_isolation/progress.rs"]
+mod progress;
+
 use std::sync::Arc;
 
 use common::*;

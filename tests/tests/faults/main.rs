@@ -18,6 +18,7 @@ mod host_addresses;
 mod inbox_modes;
 mod job_pool;
 mod kill;
+mod progress;
 mod proxy;
 mod pull;
 mod relay;

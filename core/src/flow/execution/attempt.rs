@@ -6,7 +6,7 @@ use tracing::Instrument;
 
 use super::batch::BatchRole;
 use super::start::StartGate;
-use super::{early_messages, expiry, late_messages, recover, replay};
+use super::{crash_loop, early_messages, expiry, late_messages, recover, replay};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
@@ -99,6 +99,11 @@ pub(in crate::flow) async fn attempt(
     }
     if let Some(stopped) = stop_reason(lease, stop) {
         return Err(stopped);
+    }
+    if crash_loop::is_suspected(flow, lease)
+        && Box::pin(crash_loop::check(flow, lease)).await.map_err(AttemptError::Stopped)?
+    {
+        return Err(AttemptError::DeadLetterPending(FailReason::CrashLoop));
     }
     if let Some(left) = other_sources::check(flow, lease).or_else(|| decode::refusal(delivery)) {
         lease.permit = None;

@@ -25,7 +25,7 @@ use crate::flow::Leases;
 use crate::handler::{Failure, FailureKind};
 use crate::logs::repeats::log_repeated;
 use crate::policy::Backoff;
-use crate::store::step_value::{StepState, StepValue};
+use crate::store::step_value::{StepState, StepValue, first_revision};
 use crate::store::steps::{StepStore, StepWrite};
 
 const MAX_NAME_LEN: usize = 255;
@@ -138,6 +138,7 @@ impl<'a> Call<'a> {
         }
         let mut state = journal.lock();
         state.entries = Some(entries);
+        state.revision = state.revision.max(first_revision(&self.steps.held.claim));
         state.load_doubts(&self.steps.held.claim, &stored);
         Ok(())
     }

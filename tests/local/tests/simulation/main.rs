@@ -40,6 +40,7 @@ mod lane_fairness;
 mod one_reader;
 mod partition_fairness;
 mod process;
+mod progress;
 mod queue;
 mod rebuild;
 mod relay_fairness;

@@ -8,6 +8,7 @@ use super::resolve::RetryLimits;
 use crate::claim::{Claim, Failing, Rules};
 use crate::clock::{Timestamp, jittered};
 use crate::error::ErrorChain;
+use crate::flow::execution::crash_loop;
 use crate::flow::outcome::deferral;
 use crate::flow::{AttemptError, Flow, Lease, Message};
 use crate::message::format::celery;
@@ -43,6 +44,7 @@ pub(in crate::flow) fn limits(flow: &Flow, entry: Option<&QueuedEntry>) -> Retry
 pub(in crate::flow) fn request_rules(flow: &Flow, entry: Option<&QueuedEntry>) -> Rules {
     let mut rules = flow.policy.rules();
     rules.max_failures = limits(flow, entry).max_attempts;
+    rules.max_crashes = crash_loop::store_limit(rules.max_crashes);
     if let Some(entry) = entry {
         rules.retention = UNTIL_OUTCOME;
         // A job without a history has no due time in the queue yet.
