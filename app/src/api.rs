@@ -22,8 +22,8 @@
 //! # }
 //! ```
 //!
-//! Handlers are ordinary axum handlers. They can also take [`Tx`], [`LazyTx`], [`Out`], [`Steps`](crate::Steps)
-//! and [`Json`](crate::Json).
+//! Handlers are ordinary axum handlers. They can also take [`Tx`], [`LazyTx`], [`Out`], [`Steps`](crate::Steps),
+//! [`Json`](crate::Json) and [`Form`](crate::extract::Form).
 
 mod error;
 mod extract;

@@ -102,7 +102,7 @@ impl<K: Source> Consumer<K> {
 
     /// Like [`order_by_key`](Self::order_by_key), but the key is the string or number at the JSON `pointer`, such as
     /// `/order_id`. With a [format](Self::format), it is read from the decoded event. A message without such a value has
-    /// no key. The message's ID and its parsing do not change.
+    /// no key. The message's ID and its parsing do not change. In a URL-encoded form, the pointer names a field.
     ///
     /// Messages run in the order in which they arrive, so on Kafka, equal values must share a partition. A job queue
     /// refuses this, because each job gets its [ordering key](crate::Job::ordering_key) when it is enqueued.

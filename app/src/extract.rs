@@ -3,6 +3,7 @@
 //! | argument | provides |
 //! |---|---|
 //! | [`Json<T>`] | The payload, deserialized. |
+//! | [`Form<T>`] | The payload, deserialized from a URL-encoded form. |
 //! | [`Bytes`] | The raw payload, which is empty for a tombstone. |
 //! | [`State<T>`] | A clone of the value passed to [`with_state`](crate::HandlerFn::with_state). |
 //! | [`MessageId`] | The ID by which duplicates are recognized. |
@@ -12,11 +13,13 @@
 //! | [`Steps`] | Steps, whose results are stored so that a retry skips them. |
 //! | [`Context`] | All of the above, and more. |
 //!
-//! If the consumer has a [format](crate::Consumer::format), `Json<T>` and `Bytes` read the decoded data.
+//! If the consumer has a [format](crate::Consumer::format), `Json<T>`, `Form<T>` and `Bytes` read the decoded data.
 //!
-//! With the feature `http`, axum's `Json` and `State` work in the same way.
+//! With the feature `http`, axum's `Json`, `Form` and `State` work in the same way.
 //!
 //! Implement [`FromContext`] to write your own.
+
+mod form;
 
 use std::ops::Deref;
 
@@ -26,6 +29,8 @@ use einmal::{Context, Delivery, Failure, Header, MessageId};
 use serde::de::DeserializeOwned;
 
 use crate::error::to_failure;
+
+pub use form::Form;
 
 /// An extractor: a value that is taken from the message, or from the handler's state of type `S`.
 ///
@@ -50,7 +55,7 @@ use crate::error::to_failure;
     message = "`{Self}` is not an extractor",
     note = "use `einmal_app::Json<T>` for the payload and `einmal_app::State<T>` for shared state (a handler has one state type)",
     note = "axum's `Json` and `State` need the feature `http` of einmal-app and axum 0.8; otherwise, and for actix-web's `Json` and `Data`, use `einmal_app::Json` and `einmal_app::State`",
-    note = "the other extractors are `Bytes`, `MessageId`, `Headers`, `Attempt`, `Sender`, `Steps`, `Context`, and your implementations of `FromContext`",
+    note = "the other extractors are `Form`, `Bytes`, `MessageId`, `Headers`, `Attempt`, `Sender`, `Steps`, `Context`, and your implementations of `FromContext`",
     note = "a handler takes a transaction as `&mut Tx`, and a batch as a `Vec` of extractors"
 )]
 pub trait FromContext<S>: Sized + Send + 'static {

@@ -328,7 +328,7 @@ pub use einmal::{FjallConfig, FjallStore, FjallTx, FjallView};
 #[doc(hidden)]
 pub use einmal::{SledConfig, SledView};
 #[doc(hidden)]
-pub use extract::{Attempt, FromContext, Headers, Prepared};
+pub use extract::{Attempt, Form, FromContext, Headers, Prepared};
 #[doc(hidden)]
 pub use tokio_util::sync::CancellationToken;
 #[cfg(feature = "kafka")]

@@ -180,6 +180,7 @@ pub mod __private {
     pub use crate::message::marks::{near_delivery_limit, sharing_missing_key, tombstone_after_gap};
     pub use crate::message::order_field::string_or_number;
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
+    pub use crate::message::payload::form::{form_field, read_form};
     pub use crate::message::route::{route_of, with_route};
     pub use crate::operator::doubts::{complete_step, remove_old_doubts};
     pub use crate::operator::endpoints::{

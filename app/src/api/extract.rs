@@ -1,4 +1,4 @@
-//! The axum extractors for the transaction, the outbox, steps and JSON.
+//! The axum extractors for the transaction, the outbox, steps, JSON and forms.
 
 use std::any::type_name;
 use std::fmt;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::anyhow;
 use async_trait::async_trait;
 use axum::Extension;
-use axum::extract::rejection::JsonRejection;
+use axum::extract::rejection::{FormRejection, JsonRejection};
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Error;
-use crate::{Json, Steps};
+use crate::{Form, Json, Steps};
 
 /// The transaction that stores the response, in a route of [`Service::api_in_tx`](crate::Service::api_in_tx). `T` is
 /// the store's transaction, such as `SledTx` or sqlx's `PgTransaction<'static>`.
@@ -203,5 +203,14 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         axum::Json(self.0).into_response()
+    }
+}
+
+/// Works like axum's `Form`.
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Form<T> {
+    type Rejection = FormRejection;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, FormRejection> {
+        <axum::Form<T> as FromRequest<S>>::from_request(request, state).await.map(|form| Self(form.0))
     }
 }

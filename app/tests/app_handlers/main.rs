@@ -7,6 +7,7 @@ mod debezium;
 mod decoding;
 mod errors;
 mod extractors;
+mod forms;
 mod middleware;
 mod routing;
 mod transactions;

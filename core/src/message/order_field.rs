@@ -1,4 +1,4 @@
-//! [`OrderField`], the JSON field from which `order_by_field` takes a message's ordering key.
+//! [`OrderField`], the JSON or form field from which `order_by_field` takes a message's ordering key.
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use serde_json::value::RawValue;
 use super::delivery::Delivery;
 use super::fingerprint::is_pointer;
 use super::format::{value_at, with_ordering_header};
+use super::payload::form::form_field;
 use crate::error::InvalidSetting;
 
 /// A JSON pointer.
@@ -26,6 +27,7 @@ impl OrderField {
     /// Gives `delivery` its ordering key. Call this after the format, so that the key comes from the decoded event.
     pub(crate) fn apply(&self, delivery: Delivery) -> Delivery {
         let key = delivery.json().and_then(|json| value_at(json, &self.0)).and_then(string_or_number);
+        let key = key.or_else(|| form_field(delivery.data()?, &self.0));
         let key = key.filter(|key| !key.is_empty()).map(Bytes::from);
         with_ordering_header(delivery, key.as_ref()).with_field_key(key)
     }

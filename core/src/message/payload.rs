@@ -1,6 +1,7 @@
 //! Parses payloads as JSON, and diagnoses payloads that are not JSON. The diagnoses never include the payload's
 //! content.
 
+pub(crate) mod form;
 mod lenient;
 mod mismatch;
 mod path;

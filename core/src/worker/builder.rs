@@ -284,7 +284,7 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Like [`order_by_key`](Self::order_by_key), but the key is the string or number at the JSON `pointer`, such as
     /// `/order_id`. With a [format](Self::format), it is read from the decoded event. A message without such a value has
-    /// no key. The message's ID and its parsing do not change.
+    /// no key. The message's ID and its parsing do not change. In a URL-encoded form, the pointer names a field.
     pub fn order_by_field(mut self, pointer: &str) -> Self {
         let field = OrderField(pointer.into());
         let earlier = self.chosen.settings.order_field.replace(field.clone());

@@ -209,7 +209,8 @@ impl WebhookReceiverBuilder {
     }
 
     /// Uses the string or number at a JSON pointer, such as `/data/object/id`, as each event's
-    /// [ordering key](Self::ordering_key). Events that have none there are unordered.
+    /// [ordering key](Self::ordering_key). Events that have none there are unordered. In a URL-encoded form, `/From`
+    /// names the field `From`.
     pub fn ordering_key_at(mut self, pointer: impl Into<String>) -> Self {
         let pointer = pointer.into();
         self.ordering_keys.retain(|key| !key.is_at(&pointer));

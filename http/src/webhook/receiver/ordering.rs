@@ -4,7 +4,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use einmal::__private::string_or_number;
+use einmal::__private::{form_field, string_or_number};
 use einmal::format::value_at;
 use einmal::worker::Lanes;
 use einmal::{Delivery, InvalidSetting};
@@ -64,6 +64,7 @@ impl OrderingKey {
                 let json = json_from_form(event).or_else(|| event.payload().cloned()).unwrap_or_default();
                 let decoded = || value_at(event.event()?.data()?, pointer);
                 let key = decoded().or_else(|| value_at(&json, pointer)).and_then(string_or_number);
+                let key = key.or_else(|| form_field(event.data()?, pointer));
                 if key.is_none() && !has_warned.swap(true, Ordering::Relaxed) {
                     tracing::warn!(%endpoint, pointer, "an event has no string or number at `ordering_key_at`; such events run in no particular order");
                 }

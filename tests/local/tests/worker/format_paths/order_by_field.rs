@@ -38,6 +38,29 @@ async fn retry_delays_only_the_messages_with_its_value() {
 }
 
 #[tokio::test]
+async fn field_of_a_form_orders_its_message() {
+    let scene = Scene::new(Faults { retried: "a1", ..Faults::default() });
+    let builder = scene.rig.builder(Lanes::Key).order_by_field("/order");
+    let builder = builder.durable_retries(DurableRetries::default());
+    let shared = scene.clone();
+    let handler = move |context: Context| {
+        let id = context.key().id().as_str();
+        if shared.faults.lock().unwrap().retried == id {
+            return std::future::ready(Err(Failure::retry_after(2 * SECOND)));
+        }
+        shared.done.append(id);
+        std::future::ready(Ok(Reply::none()))
+    };
+    let mut running = run(builder.build(scene.store.clone(), handler).unwrap());
+    for (offset, id, form) in [(0, "a1", "order=a+7"), (1, "a2", "n=2&order=a%207"), (2, "b1", "order=8")] {
+        running.source.push(record(offset, form).with_headers(vec![header("message-id", id)]));
+    }
+    assert_eq!(scene.done_after(1).await, "b1");
+    scene.set(Faults::default());
+    assert_eq!(scene.done_after(5).await, "b1 a1 a2");
+}
+
+#[tokio::test]
 async fn message_without_a_usable_value_holds_no_key() {
     for order in [Value::Null, json!(""), json!(true), json!({ "id": 7 })] {
         let scene = Scene::new(Faults { retried: "a1", ..Faults::default() });

@@ -1,0 +1,132 @@
+//! Reads payloads of the type `application/x-www-form-urlencoded`. The diagnoses never include the payload's content.
+//!
+//! A form is recognized by its bytes, because a broker's message or a job often has no content type.
+
+use serde::de::value::Error;
+use serde::de::{DeserializeOwned, Error as _, Visitor};
+use serde::{Deserializer, forward_to_deserialize_any};
+
+use super::{detect_encoding, mismatch, without_mark};
+
+/// The standard library's messages for a value that can't be parsed, and their diagnoses.
+const UNPARSABLE: [(&str, &str); 7] = [
+    ("invalid digit found in string", "expected an integer, but found other text"),
+    ("cannot parse integer from empty string", "expected an integer, but found an empty value"),
+    ("number too large to fit in target type", "found an integer that is out of range"),
+    ("number too small to fit in target type", "found an integer that is out of range"),
+    ("invalid float literal", "expected a number, but found other text"),
+    ("cannot parse float from empty string", "expected a number, but found an empty value"),
+    ("provided string was not `true` or `false`", "expected `true` or `false`, but found other text"),
+];
+
+/// Parses a form.
+///
+/// # Errors
+/// Returns a diagnosis that completes the sentence "the payload can't be read: ".
+pub fn read_form<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, String> {
+    let form = as_form(payload.ok_or("the message has no payload (it is a tombstone); see `Tombstones`")?)?;
+    // The parser would silently replace the bytes of another character set.
+    if percent_encoding::percent_decode(form).decode_utf8().is_err() {
+        return Err("its form is not UTF-8".to_owned());
+    }
+    serde_urlencoded::from_bytes(form).map_err(|error| diagnose::<T>(form, &error))
+}
+
+/// Returns the first value of the field that `pointer` names, such as `/From`. An empty value counts as missing.
+#[must_use]
+pub fn form_field(payload: &[u8], pointer: &str) -> Option<String> {
+    let segment = pointer.strip_prefix('/').filter(|segment| !segment.contains('/'))?;
+    let wanted = segment.replace("~1", "/").replace("~0", "~");
+    let (_, value) = form_urlencoded::parse(as_form(payload).ok()?).find(|(name, _)| *name == wanted)?;
+    (!value.is_empty()).then(|| value.into_owned())
+}
+
+/// Refuses other kinds of content. The parser accepts any bytes, and would find fields in a URL inside of JSON.
+fn as_form(payload: &[u8]) -> Result<&[u8], String> {
+    let form = without_mark(payload).trim_ascii();
+    let mut first_name = form.iter().take_while(|byte| **byte != b'=');
+    let problem = match form {
+        [b'{' | b'[' | b'"', ..] => "is JSON, not a form: use `Json`",
+        [b'<', ..] => "is XML or HTML, not a form",
+        [b'-', b'-', ..] => "is a multipart form, not a URL-encoded one",
+        [] => return Ok(form),
+        _ if form.contains(&b'=') && !first_name.any(u8::is_ascii_control) => return Ok(form),
+        _ => detect_encoding(form).unwrap_or("is not a URL-encoded form, such as `a=1&b=2`"),
+    };
+    Err(format!("it {problem}"))
+}
+
+fn diagnose<T: DeserializeOwned>(form: &[u8], error: &Error) -> String {
+    let message = error.to_string();
+    let unparsable = UNPARSABLE.iter().find(|(text, _)| *text == message);
+    let problem = unparsable.map_or_else(|| mismatch::describe(&message), |(_, text)| (*text).to_owned());
+    match faulty_field::<T>(form, error) {
+        Some(field) if !message.starts_with("missing field") => format!("{problem}, in `{field}`"),
+        _ => problem,
+    }
+}
+
+/// Returns the field of `T` whose value causes `error` by itself. Any other name in the form is content.
+fn faulty_field<T: DeserializeOwned>(form: &[u8], error: &Error) -> Option<&'static str> {
+    let mut fields: &'static [&'static str] = &[];
+    drop(T::deserialize(FieldNames(&mut fields)));
+    form.split(|byte| *byte == b'&').find_map(|pair| {
+        let (name, _) = form_urlencoded::parse(pair).next()?;
+        let field = fields.iter().copied().find(|field| name == *field)?;
+        serde_urlencoded::from_bytes::<T>(pair).is_err_and(|own| own == *error).then_some(field)
+    })
+}
+
+/// A deserializer that only records the names of a struct's fields.
+struct FieldNames<'a>(&'a mut &'static [&'static str]);
+
+impl<'de> Deserializer<'de> for FieldNames<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        Err(Error::custom("there is no data"))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        *self.0 = fields;
+        self.deserialize_any(visitor)
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct
+        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::form_field;
+
+    #[test]
+    fn pointer_selects_the_first_decoded_value_of_a_field() {
+        for (payload, pointer, expected) in [
+            ("To=1&From=%2B49+30", "/From", Some("+49 30")),
+            ("\u{feff}From=7\r\n", "/From", Some("7")),
+            ("From=7&From=8", "/From", Some("7")),
+            ("data%5Bid%5D=7", "/data[id]", Some("7")),
+            ("a%2Fb=7", "/a~1b", Some("7")),
+            ("a%2Fb=7", "/a/b", None),
+            ("From=&To=1", "/From", None),
+            ("from=7", "/From", None),
+        ] {
+            assert_eq!(form_field(payload.as_bytes(), pointer).as_deref(), expected, "{payload}");
+        }
+    }
+
+    #[test]
+    fn url_inside_other_content_is_no_form() {
+        for start in ["{\"url\":\"", " [\"", "\u{feff}\"", "<a href=\"", "\n\u{12}"] {
+            assert_eq!(form_field(format!("{start}/?a=1&From=7&b=2\"").as_bytes(), "/From"), None, "{start}");
+        }
+    }
+}
