@@ -30,6 +30,7 @@ mod rollout;
 mod secrets;
 mod settings;
 mod skip_rate;
+mod sms_deadline;
 mod steps;
 mod traces;
 mod unusable;
