@@ -116,7 +116,7 @@ fn each_example_is_a_short_program_with_a_command_in_the_index() {
 #[test]
 fn readme_and_manual_lead_to_each_recipe() {
     let recipes: Vec<_> = examples().into_iter().filter(|example| is_recipe(&example.folder)).collect();
-    assert!(recipes.len() >= 9);
+    assert!(recipes.len() >= 10);
     for page in ["README.md", "docs/README.md"] {
         let text = read(&root().join(page));
         let table =
