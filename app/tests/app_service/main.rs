@@ -15,6 +15,7 @@ mod defaults;
 mod discarded;
 mod environment;
 mod failing_endpoints;
+mod follows;
 mod forms;
 mod forwarded_metrics;
 mod http;

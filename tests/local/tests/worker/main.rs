@@ -24,6 +24,7 @@ mod deferrals;
 mod derived_ids;
 mod equal_payloads;
 mod error_chains;
+mod follow;
 mod format_paths;
 mod handover;
 mod health_issues;
