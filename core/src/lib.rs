@@ -214,7 +214,7 @@ pub mod __private {
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_field, orders_by_key};
-    pub use crate::worker::follow::{EndSampler, Followed, Following, SourceEnd};
+    pub use crate::worker::follow::{EndSampler, Followed, Following, ReaderSamples, SourceEnd};
     pub use crate::worker::gaps::Gap;
     pub use crate::worker::reader_lease::{Reader, ReaderLease};
     pub use crate::worker::reports::deployment::Deployment;

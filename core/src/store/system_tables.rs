@@ -17,6 +17,7 @@
 //! | `einmal:growth` | the numbers of IDs that one process has stored during a few hours | JSON |
 //! | `einmal:paused:<scope>` | an operator's pause of the scope | JSON |
 //! | `einmal:releases:<queue>` | a request to release the held messages that are older than it | JSON `null` |
+//! | `einmal:samples:<scope>:<hash>` | a request that the one reader of a broker's queue removes when it has settled the earlier messages | JSON `null` |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:id-rules` | where a scope finds the message IDs of a topic or queue | JSON |
 //! | `einmal:offsets` | a topic for which the consumer group of a scope has had a committed offset | JSON |
@@ -138,6 +139,11 @@ pub(crate) fn pause_queue(scope: &Scope) -> QueueName {
 /// Returns the queue whose first shard is leased by the one reader of a broker's queue. It never has entries.
 pub(crate) fn reader_queue(scope: &Scope, source: &str) -> QueueName {
     prefixed("einmal:readers:", &format!("{}:{:032x}", scope.as_str(), xxh3_128(source.as_bytes())))
+}
+
+/// Returns the table of the requests to the one reader of a broker's queue.
+pub(crate) fn samples_queue(scope: &Scope, source: &str) -> QueueName {
+    prefixed("einmal:samples:", &format!("{}:{:032x}", scope.as_str(), xxh3_128(source.as_bytes())))
 }
 
 pub(crate) fn release_queue(queue: &QueueName) -> QueueName {

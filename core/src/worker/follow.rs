@@ -14,7 +14,9 @@ mod holds;
 mod passes;
 mod sampler;
 mod source_end;
+mod through_store;
 
 pub use self::followed::{Followed, Following};
 pub(crate) use self::gate::Gate;
 pub use self::source_end::{EndSampler, SourceEnd};
+pub use self::through_store::ReaderSamples;
