@@ -72,6 +72,12 @@ impl<A> Acks<A> {
         self.first + self.entries.len() as u64
     }
 
+    /// Returns the tag before that of the first unsettled delivery.
+    pub(crate) fn settled_through(&self) -> u64 {
+        let settled = self.entries.iter().take_while(|entry| !matches!(entry, Entry::Unsettled(_))).count();
+        self.first - 1 + settled as u64
+    }
+
     /// Records that the delivery is settled and may be acknowledged.
     pub(crate) fn settle(&mut self, tag: u64) {
         let index = tag.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
@@ -264,6 +270,7 @@ mod tests {
         let mut acks = Acks::default();
         (1..=5_u64).for_each(|tag| acks.delivered(tag));
         [1, 2, 4].into_iter().for_each(|tag| acks.settle(tag));
+        assert_eq!(acks.settled_through(), 2);
         assert_eq!(acks.take_next(), [PendingAck { ack: 2, kind: AckKind::Multiple }]);
         assert_eq!((acks.take_next(), acks.take_stragglers()), (Vec::new(), Vec::new()));
         assert_eq!(acks.take_stragglers(), [PendingAck { ack: 4, kind: AckKind::Single }]);

@@ -8,6 +8,7 @@
 //! | `channel_error`, `close` | end a channel, after an error or gracefully |
 //! | `subscription` | subscribes to the queue only while the store is available |
 //! | `monitor`, `lag`, `starvation` | poll the queue, count its waiting messages, and detect a consumer that receives nothing |
+//! | `samples` | tells the job queues that follow the consumer when the earlier messages are settled |
 //! | `prefetch` | adapts the prefetch count to the consumer timeout |
 //! | `queues`, `custom_queue`, `deletion` | declare queues, and report one that was deleted |
 //! | `bindings`, `exchange_checks` | declare exchanges, keep the queue bound to them, and warn of options that don't fit |
@@ -48,9 +49,10 @@ pub(crate) mod queues;
 pub(crate) mod replies;
 pub(crate) mod requeue;
 pub(crate) mod rescue;
+pub(crate) mod samples;
 mod starvation;
 pub(crate) mod subscription;
-mod takeover;
+pub(crate) mod takeover;
 pub(crate) mod tls;
 pub(crate) mod unreadable;
 pub(crate) mod wire;

@@ -94,6 +94,7 @@ mod collect;
 mod config;
 mod dead_letter;
 mod destination;
+mod ends;
 mod error;
 mod message;
 pub mod names;

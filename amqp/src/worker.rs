@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use einmal::__private::{batch_needs, fit_to_batches};
+use einmal::__private::{Followed, ReaderSamples, batch_needs, fit_to_batches};
 use einmal::worker::{
     Adapter, Chosen, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
@@ -12,9 +12,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::arguments::Expectations;
 use crate::client::connection::Broker;
-use crate::client::consumer::AmqpConsumer;
-use crate::client::consumer::await_broker;
+use crate::client::consumer::{AmqpConsumer, WorkerParts, await_broker};
 use crate::client::publisher::Publisher;
+use crate::client::samples::declared_obstacle;
+use crate::client::takeover::queue_identity;
 use crate::config::AmqpConfig;
 use crate::dead_letter::{AmqpDeadLetters, DeadLetterQueue};
 use crate::error::AmqpError;
@@ -124,6 +125,7 @@ pub struct AmqpWorker {
     dead_letters: Option<DeadLetterQueue>,
     expectations: Option<Expectations>,
     in_order: bool,
+    samples: ReaderSamples,
 }
 
 impl AmqpWorker {
@@ -159,15 +161,16 @@ impl AmqpWorker {
         if let Some(result) = self.worker.check_start(&shutdown).await {
             return Ok(result?);
         }
-        let (source, consumer) = AmqpConsumer::start_with(
-            &self.config,
-            self.worker.health().clone(),
-            Arc::clone(&self.publisher),
-            self.dead_letters.clone(),
-            self.expectations,
-            self.in_order,
-            Some(Arc::clone(&self.worker)),
-        );
+        let parts = WorkerParts {
+            dead_letters: self.dead_letters.clone(),
+            expectations: self.expectations,
+            in_order: self.in_order,
+            worker: Some(Arc::clone(&self.worker)),
+            samples: Some(self.samples.clone()),
+        };
+        let health = self.worker.health().clone();
+        let (source, consumer) =
+            AmqpConsumer::start_with(&self.config, health, Arc::clone(&self.publisher), parts);
         self.worker.run_member(source, consumer, shutdown).await
     }
 
@@ -181,6 +184,18 @@ impl AmqpWorker {
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.worker.summary()
+    }
+
+    /// Returns what a job queue needs to follow this worker. It is not public API.
+    ///
+    /// # Errors
+    /// Returns why the worker can't be followed.
+    #[doc(hidden)]
+    pub fn followed(&self) -> Result<Followed, &'static str> {
+        if let Some(obstacle) = declared_obstacle(&self.config) {
+            return Err(obstacle);
+        }
+        Followed::new(&self.worker, self.samples.clone())
     }
 }
 
@@ -262,6 +277,7 @@ impl Adapter for AmqpConfig {
         await_broker(worker.health(), self.queue());
         let policy = if self.replies { policy } else { worker.policy_at_broker() };
         let expectations = Some(Expectations::from_policy(&policy));
-        Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expectations, in_order })
+        let samples = ReaderSamples::new(&worker, Arc::clone(&self.queue), &queue_identity(&self));
+        Ok(AmqpWorker { config: self, worker, publisher, dead_letters, expectations, in_order, samples })
     }
 }

@@ -120,6 +120,8 @@ pub(crate) struct QueueProperties {
     pub(crate) single_active: Option<bool>,
     /// Whether it is known to be a quorum queue.
     pub(crate) is_quorum: bool,
+    /// Whether it is known to have `x-max-priority`.
+    pub(crate) has_priorities: bool,
     /// Whether the queue is known not to be deleted with its last consumer.
     pub(crate) outlasts_consumers: bool,
     pub(crate) subscription_rule: SubscriptionRule,
@@ -151,6 +153,7 @@ pub(crate) async fn properties(
                     drops_oldest: false,
                     deleting_length: None,
                     is_quorum: false,
+                    has_priorities: false,
                     outlasts_consumers: false,
                     single_active,
                     subscription_rule,
@@ -187,6 +190,7 @@ pub(crate) async fn properties(
         drops_oldest,
         deleting_length,
         is_quorum,
+        has_priorities: arguments.contains_key("x-max-priority"),
         outlasts_consumers: !arguments.contains_key(AUTO_DELETE) && !arguments.contains_key(EXCLUSIVE),
         single_active,
         subscription_rule,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::{Deployment, ReaderLease, sharing_missing_key};
+use einmal::__private::{Deployment, ReaderLease, ReaderSamples, sharing_missing_key};
 use einmal::Delivery;
 use einmal::worker::{Assignment, BackupId, HealthCell, Incoming, Worker};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
@@ -13,7 +13,7 @@ use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery as LapinDelivery;
 use lapin::options::{BasicAckOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions};
 use lapin::{Acker, Connection, Consumer};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
@@ -29,10 +29,12 @@ use crate::client::delivery_limit::{DeliveryLimit, Risk};
 use crate::client::inspect::Inspection;
 use crate::client::queues::DeclareError;
 use crate::client::rescue::{Rescue, backup_id};
+use crate::client::samples::ChannelSampler;
 use crate::client::subscription::Subscription;
 use crate::client::wire::Wire;
 use crate::config::AmqpConfig;
 use crate::dead_letter::DeadLetterQueue;
+use crate::ends::{Overtakers, Progress};
 use crate::error::AmqpError;
 use crate::message;
 use crate::names;
@@ -63,6 +65,8 @@ pub(crate) struct ConsumerState {
     pub(crate) origin: OnceLock<einmal::Origin>,
     /// The worker, whose store must be available for subscribing; `None` for a custom consumer loop.
     pub(crate) worker: Option<Arc<Worker>>,
+    /// The samples of the job queues that follow the worker; `None` for a custom consumer loop.
+    pub(crate) samples: Option<ReaderSamples>,
     pub(crate) rescue: Arc<Rescue>,
     /// The deliveries that wait for the worker.
     pub(crate) intake: Arc<DeliveryQueue>,
@@ -100,6 +104,8 @@ struct ChannelDeliveries<'a> {
     /// The deliveries that were dropped unsettled, to be redelivered to the worker at `redeliver_at`.
     dropped: Vec<(u64, Delivery)>,
     redeliver_at: Instant,
+    overtakers: Overtakers,
+    progress_requests: mpsc::UnboundedReceiver<oneshot::Sender<Progress>>,
 }
 
 impl ConsumerState {
@@ -184,6 +190,15 @@ impl ConsumerState {
         self.broker.with_timeout(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
         let subscription = Arc::new(Subscription::new(prefetch));
         let (consumers, new_consumers) = mpsc::unbounded_channel();
+        let (progress_sender, progress_requests) = mpsc::unbounded_channel();
+        let sampler = ChannelSampler {
+            state: self,
+            connection,
+            channel: &channel,
+            subscription: &subscription,
+            lease,
+            progress_requests: progress_sender,
+        };
 
         let mut deliveries = ChannelDeliveries {
             mailbox: Arc::new(AckMailbox::new(Arc::clone(queue))),
@@ -198,6 +213,8 @@ impl ConsumerState {
             backups: HashMap::new(),
             dropped: Vec::new(),
             redeliver_at: Instant::now(),
+            overtakers: Overtakers::default(),
+            progress_requests,
         };
         let ended = tokio::select! {
             ended = self.dispatch_and_acknowledge(&mut deliveries) => ended,
@@ -205,7 +222,12 @@ impl ConsumerState {
             lost = self.watch_lease(lease, &subscription) => Err(lost),
             lost = self.monitor(connection, &subscription, lease) => Err(lost),
             lost = self.keep_topology(connection, is_bound) => Err(lost),
+            never = Box::pin(sampler.run()) => match never {},
         };
+        if let Some(samples) = &self.samples {
+            samples.set_reading(false);
+            samples.set_problem(None);
+        }
         self.ack_context.window.record_blocked(self.is_blocked_by_retries());
         self.clear_channel_issues();
         deliveries.mailbox.end();
@@ -269,6 +291,10 @@ impl ConsumerState {
                     deliveries.consumers.current = Some(consumer);
                     deliveries.delivery_limit = self.delivery_limit();
                 }
+                // This must follow the two branches above, so that no received delivery is missing from the progress.
+                Some(request) = deliveries.progress_requests.recv(), if consuming => {
+                    let _ = request.send(self.progress(deliveries));
+                }
                 () = sleep_until(deliveries.redeliver_at), if consuming && !deliveries.dropped.is_empty() => {
                     for (tag, delivery) in std::mem::take(&mut deliveries.dropped) {
                         self.offer(tag, delivery, deliveries);
@@ -280,6 +306,16 @@ impl ConsumerState {
                 }
                 () = self.background_tasks.wait(), if closing && !self.background_tasks.is_empty() => {}
             }
+        }
+    }
+
+    fn progress(&self, deliveries: &ChannelDeliveries<'_>) -> Progress {
+        Progress {
+            delivered: deliveries.acks.next_tag() - 1,
+            settled: deliveries.acks.settled_through(),
+            // A classic queue ignores priorities, unless it is a priority queue.
+            overtakers: if self.is_quorum_queue() { deliveries.overtakers.count } else { 0 },
+            republished: self.ack_context.requeuer.republished(),
         }
     }
 
@@ -316,6 +352,7 @@ impl ConsumerState {
             return Err(ChannelError::UnexpectedTag);
         }
         self.check_persistence(&lapin_delivery.properties);
+        deliveries.overtakers.record(*lapin_delivery.properties.priority());
         self.record_route(lapin_delivery.exchange.as_str());
         let delivery =
             message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut lapin_delivery);

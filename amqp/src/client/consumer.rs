@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::__private::{Deployment, log_repeated};
+use einmal::__private::{Deployment, ReaderSamples, log_repeated};
 use einmal::Backoff;
 use einmal::worker::{Backups, HealthCell, IssueKind, Member, Worker};
 use futures_util::FutureExt;
@@ -80,6 +80,16 @@ pub(crate) struct StopTokens {
     pub(crate) all: CancellationToken,
 }
 
+/// The parts of a consumer that its worker provides. See [`ConsumerState`] for the fields.
+#[derive(Default)]
+pub(crate) struct WorkerParts {
+    pub(crate) dead_letters: Option<DeadLetterQueue>,
+    pub(crate) expectations: Option<Expectations>,
+    pub(crate) in_order: bool,
+    pub(crate) worker: Option<Arc<Worker>>,
+    pub(crate) samples: Option<ReaderSamples>,
+}
+
 impl AmqpConsumer {
     /// Starts consuming in the background, and returns immediately with the source of the messages.
     ///
@@ -93,12 +103,9 @@ impl AmqpConsumer {
     #[must_use]
     pub fn start(config: &AmqpConfig, health: HealthCell) -> (AmqpSource, Self) {
         let publisher = Arc::new(Publisher::new(Broker::new(config)));
-        let dead_letters = None;
-        let expectations = None;
         // A custom consumer loop may rely on the queue's order, so preserve it.
-        let in_order = true;
-        let worker = None;
-        Self::start_with(config, health, publisher, dead_letters, expectations, in_order, worker)
+        let parts = WorkerParts { in_order: true, ..WorkerParts::default() };
+        Self::start_with(config, health, publisher, parts)
     }
 
     /// Stops delivering messages. Deliveries in flight can still be settled.
@@ -130,16 +137,14 @@ impl AmqpConsumer {
         }
     }
 
-    /// Like [`start`](Self::start), with the parts that a worker provides. See [`ConsumerState`] for the parameters.
+    /// Like [`start`](Self::start), with the parts that a worker provides.
     pub(crate) fn start_with(
         config: &AmqpConfig,
         health: HealthCell,
         publisher: Arc<Publisher>,
-        dead_letters: Option<DeadLetterQueue>,
-        expectations: Option<Expectations>,
-        in_order: bool,
-        worker: Option<Arc<Worker>>,
+        parts: WorkerParts,
     ) -> (AmqpSource, Self) {
+        let WorkerParts { dead_letters, expectations, in_order, worker, samples } = parts;
         await_broker(&health, config.queue());
         publisher.report_to(health.clone());
         let intake = Arc::new(DeliveryQueue::default());
@@ -178,6 +183,7 @@ impl AmqpConsumer {
             deployment: worker.as_deref().map(Deployment::new).unwrap_or_default(),
             last_transient: Mutex::default(),
             worker,
+            samples,
             rescue: Arc::new(rescue),
             broker: Broker::new(config),
             config: config.clone(),

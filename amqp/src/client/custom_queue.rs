@@ -4,7 +4,7 @@
 use einmal::InvalidSetting;
 use lapin::Connection;
 use lapin::options::QueueDeclareOptions;
-use lapin::types::FieldTable;
+use lapin::types::{AMQPValue, FieldTable};
 
 use crate::client::arguments;
 use crate::client::connection::{Broker, PRECONDITION_FAILED};
@@ -20,6 +20,11 @@ pub(crate) struct CustomQueue {
 impl CustomQueue {
     pub(crate) const fn new(options: QueueDeclareOptions, arguments: FieldTable) -> Self {
         Self { options: QueueDeclareOptions { nowait: false, ..options }, arguments }
+    }
+
+    /// Returns whether the queue is declared with the argument `name`, and its value is not `false`.
+    pub(crate) fn has_argument(&self, name: &str) -> bool {
+        self.arguments.inner().get(name).is_some_and(|value| !matches!(value, AMQPValue::Boolean(false)))
     }
 
     pub(crate) fn check(&self, queues: Option<&Queues>) -> Result<(), InvalidSetting> {

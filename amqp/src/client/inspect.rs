@@ -75,6 +75,10 @@ impl ConsumerState {
         self.inspection().properties.is_some_and(|properties| properties.is_quorum)
     }
 
+    pub(crate) fn is_priority_queue(&self) -> bool {
+        self.inspection().properties.is_some_and(|properties| properties.has_priorities)
+    }
+
     pub(crate) fn loses_dead_letters(&self) -> bool {
         self.inspection().loses_dead_letters
     }
@@ -116,6 +120,7 @@ impl ConsumerState {
                 drops_oldest: false,
                 deleting_length: None,
                 is_quorum: declared.quorum,
+                has_priorities: false,
                 outlasts_consumers: true,
                 single_active: Some(declared.single_active_consumer),
                 subscription_rule: SubscriptionRule::MayCancel,

@@ -1,6 +1,6 @@
 //! Requeues messages by republishing them, either to a delay queue or to the end of their own queue.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ pub(crate) struct Requeuer {
     /// The end of the current [`FAILURE_PAUSE`], if a publish to a delay queue has failed.
     paused_until: Arc<Mutex<Option<Instant>>>,
     republishing_forbidden: Arc<AtomicBool>,
+    republished: Arc<AtomicU64>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -40,6 +41,7 @@ impl Requeuer {
             delays,
             paused_until: Arc::default(),
             republishing_forbidden: Arc::default(),
+            republished: Arc::default(),
             turn: Arc::default(),
         }
     }
@@ -53,6 +55,11 @@ impl Requeuer {
     /// Returns whether messages may be requeued by publishing a copy.
     pub(crate) fn may_republish(&self) -> bool {
         !self.republishing_forbidden.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many messages have been republished. Each is counted after its confirm, and before it is settled.
+    pub(crate) fn republished(&self) -> u64 {
+        self.republished.load(Ordering::SeqCst)
     }
 
     /// Waits for the exclusive right to [republish](Self::republish_to_tail) one waiting message. Many concurrent
@@ -105,6 +112,7 @@ impl Requeuer {
     ) -> Result<(), PublishError> {
         let payload = delivery.payload().map(AsRef::as_ref).unwrap_or_default();
         let publish = self.publisher.publish(to, properties, payload).await;
+        self.republished.fetch_add(u64::from(publish.is_ok()), Ordering::SeqCst);
         let result = if publish.is_ok() { "ok" } else { "error" };
         metrics::counter!(names::RETURNS, "queue" => Arc::clone(&self.queue), "result" => result)
             .increment(1);

@@ -55,6 +55,10 @@ impl Subscription {
         Self { prefetch, tag: Mutex::default(), delivered: AtomicU64::new(0), settled: AtomicU64::new(0) }
     }
 
+    pub(crate) const fn prefetch(&self) -> u16 {
+        self.prefetch
+    }
+
     pub(crate) fn tag(&self) -> Option<ShortString> {
         self.tag.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -196,6 +200,9 @@ impl ConsumerState {
             channel.basic_consume(short_string(queue), "".into(), BasicConsumeOptions::default(), arguments);
         let consumer = self.broker.with_timeout(consumer).await?;
         subscription.set_tag(Some(consumer.tag()));
+        if let Some(samples) = &self.samples {
+            samples.set_reading(true);
+        }
         tracing::info!(queue = &**queue, "consuming the queue");
         metrics::gauge!(names::CONSUMING, "queue" => Arc::clone(queue)).set(1);
         Ok(consumer)

@@ -16,6 +16,7 @@ use crate::client::channel::ConsumerState;
 use crate::client::channel_error::ChannelError;
 use crate::client::connection::BrokerError;
 use crate::client::subscription::{Subscription, SubscriptionRule};
+use crate::config::AmqpConfig;
 
 /// The broker checks once in each heartbeat, and closes a connection that was silent during two whole ones.
 const HEARTBEATS_UNTIL_CLOSE: u32 = 3;
@@ -71,17 +72,22 @@ impl Takeover {
     }
 }
 
+/// Identifies the queue and its broker among the replicas of a scope.
+pub(crate) fn queue_identity(config: &AmqpConfig) -> String {
+    // A cluster without a configured name has no identity that all of its nodes report.
+    let address = &config.address;
+    let mut nodes: Vec<_> =
+        address.nodes().map(|node| format!("{}:{}", node.authority.host, node.authority.port)).collect();
+    nodes.sort();
+    format!("{nodes:?} {:?} {:?}", address.first.vhost, config.queue())
+}
+
 impl ConsumerState {
     /// Returns the lease that a channel needs before it subscribes, if any. A queue that may be auto-delete has none,
     /// because it would be deleted between two readers.
     pub(crate) fn reader_lease(&self) -> Option<ReaderLease> {
         let is_needed = self.single_active() != Some(true) && self.outlasts_consumers();
-        // A cluster without a configured name has no identity that all of its nodes report.
-        let address = &self.config.address;
-        let mut nodes: Vec<_> =
-            address.nodes().map(|node| format!("{}:{}", node.authority.host, node.authority.port)).collect();
-        nodes.sort();
-        let source = format!("{nodes:?} {:?} {:?}", address.first.vhost, self.config.queue());
+        let source = queue_identity(&self.config);
         let lease = ReaderLease::new(self.worker.as_ref().filter(|_| is_needed)?, &source)?;
         Some(lease.yielding_to_pause(self.subscription_rule() == SubscriptionRule::MayCancel))
     }

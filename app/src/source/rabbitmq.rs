@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use einmal::__private::Followed;
 use einmal::connect::trimmed;
 use einmal::worker::{Lanes, WorkerBuilder};
 use einmal::{InvalidSetting, Password, Tls};
@@ -318,6 +319,10 @@ impl Source for RabbitMqQueue {
 
     fn explain(error: InvalidSetting) -> anyhow::Error {
         error.into()
+    }
+
+    fn followed(worker: &AmqpWorker) -> Result<Followed, &'static str> {
+        worker.followed()
     }
 
     forward::start!();
