@@ -4,6 +4,7 @@
 mod at_broker;
 mod dead_letters;
 mod delivery_limit;
+mod followed_rabbitmq;
 mod keyless;
 mod readers;
 mod replica;
