@@ -29,6 +29,7 @@
 //! | `access_checks`, `offset_checks` | check the login, the ACLs and the group's offsets |
 //! | `advertised` | checks that an advertised broker can be reached |
 //! | `progress` | reads the offsets of the group that a rebuild replaces |
+//! | `follow` | tells a job queue whether the group has passed an earlier end of its topics |
 //! | `scan` | reads a dead-letter topic without joining the group |
 
 pub(crate) mod access_checks;
@@ -39,6 +40,7 @@ pub(crate) mod consumer;
 pub(crate) mod context;
 pub(crate) mod corrupt_batch;
 pub(crate) mod fatal;
+pub(crate) mod follow;
 pub(crate) mod health;
 pub(crate) mod log_check;
 pub(crate) mod loss_checks;

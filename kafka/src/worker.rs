@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use einmal::__private::Deployment;
-use einmal::__private::{batch_needs, fit_to_batches};
+use einmal::__private::{Followed, batch_needs, fit_to_batches};
 use einmal::worker::{
     Adapter, Chosen, HealthCell, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::consumer::KafkaConsumer;
+use crate::client::follow::KafkaSampler;
 use crate::client::health::await_broker;
 use crate::client::progress::KafkaLog;
 use crate::client::rotation::PasswordRotation;
@@ -169,6 +170,15 @@ impl KafkaWorker {
     #[must_use]
     pub fn summary(&self) -> Summary {
         self.worker.summary()
+    }
+
+    /// Returns what a job queue needs to follow this consumer. It creates no client.
+    ///
+    /// # Errors
+    /// Returns the reason why the consumer can't be followed.
+    #[doc(hidden)]
+    pub fn __private_followed(&self) -> Result<Followed, &'static str> {
+        Followed::new(&self.worker, KafkaSampler::new(&self.config)?)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use einmal::__private::Followed;
 use einmal::worker::{Adapter, Chosen, Lanes, Worker};
 use einmal::{InvalidSetting, Password, Settings, Tls};
 use einmal_kafka::environment::Connection;
@@ -288,6 +289,10 @@ impl Source for KafkaTopics {
             KafkaBuildError::Setting(setting) => setting.into(),
             other => other.into(),
         }
+    }
+
+    fn followed(worker: &KafkaWorker) -> Result<Followed, &'static str> {
+        worker.__private_followed()
     }
 
     forward::start!();

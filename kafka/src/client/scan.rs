@@ -131,7 +131,7 @@ impl Scan {
 
 /// Returns whether the client recovers from this error without skipping messages. Group authorization errors are
 /// harmless: the client looks up its group although it never joins it.
-const fn is_transient(code: Code) -> bool {
+pub(crate) const fn is_transient(code: Code) -> bool {
     matches!(
         code,
         Code::BrokerTransportFailure
