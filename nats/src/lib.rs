@@ -29,6 +29,7 @@ mod connection;
 mod dead_letter;
 mod destination;
 mod discards;
+mod follow;
 mod message;
 mod position;
 mod progress;

@@ -37,8 +37,7 @@ impl PositionWatch {
         }
         let position = consumer.delivered.stream_seq;
         let end = stream.state.last_seq;
-        // A consumer may be created to start at a sequence number that the stream has yet to reach.
-        let is_past_end = position > end && position >= consumer.config.opt_start_seq;
+        let is_past_end = consumer.is_past(end);
         let has_replicas = stream.config.num_replicas > 1 || !stream.cluster.replicas.is_empty();
         // A replica that lags behind a busy stream has at least reached the previous position.
         let is_proven = !has_replicas || self.past_end.is_some_and(|previous| previous > end);

@@ -14,7 +14,8 @@ use async_nats::HeaderMap;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::__private::Deployment;
-use einmal::__private::{sharing_missing_key, with_ttl};
+use einmal::__private::{Followed, sharing_missing_key, with_ttl};
+use einmal::worker::Worker;
 use einmal::worker::pull::{
     Backlog, Discards, EntryResults, PullClient, PullError, Pulled, Receipt, Subscription,
 };
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::client::api::Consumer;
 use crate::client::{Connector, Error, Result, Session, TIMEOUT, unreadable};
 use crate::discards::Watch;
+use crate::follow::NatsSampler;
 use crate::message::{POSITION_HEADER, Received};
 use crate::{NatsConfig, check, dead_letter};
 
@@ -409,5 +411,9 @@ impl PullClient for Source {
             self.observe_ack_floor(&consumer);
         }
         self.connector.close().await;
+    }
+
+    fn __private_followed(&self, worker: &Worker) -> Result<Followed, &'static str> {
+        Followed::new(worker, NatsSampler::new(&self.config))
     }
 }

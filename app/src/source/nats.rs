@@ -1,5 +1,6 @@
 //! [`Nats`], the connection settings of a server, and its JetStream consumers as the source of a consumer.
 
+use einmal::__private::Followed;
 use einmal::InvalidSetting;
 use einmal::connect::environment::{Environment, Names, both_set, missing, read_file};
 use einmal::connect::trimmed;
@@ -210,6 +211,10 @@ impl Source for NatsStream {
 
     fn explain(error: InvalidSetting) -> anyhow::Error {
         error.into()
+    }
+
+    fn followed(worker: &NatsWorker) -> Result<Followed, &'static str> {
+        worker.__private_followed()
     }
 
     forward::start!();

@@ -43,6 +43,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::source::Consumer;
+use super::follow::Followed;
 use super::{Adapter, HealthCell, Lanes, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError};
 use crate::health::IssueKind;
 
@@ -142,6 +143,15 @@ impl<A: PullAdapter> PullWorker<A> {
     #[must_use]
     pub fn into_client(self) -> Arc<dyn PullClient> {
         self.client
+    }
+
+    /// Returns what a job queue needs to follow this consumer.
+    ///
+    /// # Errors
+    /// Returns the reason why the consumer can't be followed.
+    #[doc(hidden)]
+    pub fn __private_followed(&self) -> Result<Followed, &'static str> {
+        self.client.__private_followed(&self.worker)
     }
 
     /// Processes messages until `shutdown` is cancelled. It then lets running handlers finish, acknowledges their

@@ -35,6 +35,15 @@ pub(crate) struct Consumer {
     pub(crate) num_waiting: u64,
 }
 
+impl Consumer {
+    /// Returns whether the consumer's position is past `end`, the last sequence number of its stream.
+    pub(crate) const fn is_past(&self, end: u64) -> bool {
+        let position = self.delivered.stream_seq;
+        // A consumer may be created to start at a sequence number that the stream has yet to reach.
+        position > end && position >= self.config.opt_start_seq
+    }
+}
+
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Sequences {
     pub(crate) consumer_seq: u64,

@@ -13,6 +13,8 @@ use crate::error::InvalidSetting;
 use crate::logs::escape::escaped;
 use crate::message::delivery::Delivery;
 use crate::policy::{Backoff, Policy};
+use crate::worker::Worker;
+use crate::worker::follow::Followed;
 
 /// How long the broker may take to respond.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,6 +91,15 @@ pub trait PullClient: Send + Sync + 'static {
 
     /// Disconnects after the last call. The default implementation does nothing.
     async fn close(&self) {}
+
+    /// Returns what a job queue needs to follow `worker`, which reads through this client. It must not connect.
+    ///
+    /// # Errors
+    /// Returns the reason why the consumer can't be followed.
+    #[doc(hidden)]
+    fn __private_followed(&self, _worker: &Worker) -> Result<Followed, &'static str> {
+        Err("its source can't tell which messages have yet to be handled")
+    }
 }
 
 /// The unfinished messages of a queue. The sum of both counts is the consumer lag.
