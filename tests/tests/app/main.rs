@@ -12,6 +12,7 @@ mod brokers;
 mod containers;
 mod containers_local;
 mod environment;
+mod follow_logs;
 mod http_nested;
 mod http_on_redis;
 mod key_fairness;
