@@ -1,12 +1,14 @@
 //! [`Consumer`], the settings of one worker of a service, for every kind of source.
 
+mod hook;
 mod ids;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::__private::build_worker;
+use einmal::__private::{build_worker, with_dead_letter_hook};
+use einmal::jobs::Jobs;
 use einmal::worker::{
     CircuitBreaker, DurableRetries, Lanes, Limits, PauseSwitch, RateLimit, Rebuild, WorkerBuilder,
     WorkerConfig,
@@ -59,6 +61,8 @@ pub struct Consumer<K: Source> {
     pub(crate) source: K,
     /// The broker's destination for dead letters, in addition to the store.
     pub(crate) dead_letters: Option<K::Letters>,
+    /// The job queue that gets a job for each dead letter.
+    hook: Option<Jobs>,
     /// The name that was passed to `subscribe`.
     default_scope: Option<String>,
     /// The arguments of all calls of `scope`.
@@ -250,6 +254,7 @@ impl<K: Source> Consumer<K> {
         Self {
             source,
             dead_letters: None,
+            hook: None,
             default_scope: None,
             scopes: Vec::new(),
             ids: IdChoices::default(),
@@ -288,8 +293,11 @@ impl<K: Source> Consumer<K> {
 
     /// Builds the worker, and adds it to the service.
     fn build(self, wiring: &mut Wiring, handler: ErasedHandler) -> anyhow::Result<()> {
-        let Self { source, dead_letters, default_scope, scopes, ids, drain, changes } = self;
+        let Self { source, dead_letters, hook: dead_letter_hook, default_scope, scopes, ids, drain, changes } = self;
         source.check()?;
+        if let Some((queue, hook)) = source.job_queue().zip(dead_letter_hook.as_ref()) {
+            wiring.hooks.add(queue, hook.name())?;
+        }
         let name = source.describe();
         let is_jobs = source.job_queue().is_some();
         wiring.must_keep_running.fetch_or(source.must_keep_running(), std::sync::atomic::Ordering::Relaxed);
@@ -321,6 +329,7 @@ impl<K: Source> Consumer<K> {
                 None => builder.dead_letters(Some(dead_letters.unwrap_or_default())),
             };
         }
+        builder = with_dead_letter_hook(builder, dead_letter_hook.as_ref());
         if let Some(traces) = wiring.traces {
             builder = builder.on_span(move |span, delivery| {
                 hook(span, delivery);

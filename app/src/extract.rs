@@ -11,6 +11,7 @@
 //! | [`Sender`] | The outbox. |
 //! | [`Steps`] | Steps, whose results are stored so that a retry skips them. |
 //! | [`Context`] | All of the above, and more. |
+//! | [`FailedMessage`] | The message that was dead-lettered, in a job from [`on_dead_letter`](crate::Consumer::on_dead_letter). |
 //!
 //! If the consumer has a [format](crate::Consumer::format), `Json<T>` and `Bytes` read the decoded data.
 //!
@@ -26,6 +27,8 @@ use einmal::{Context, Delivery, Failure, Header, MessageId};
 use serde::de::DeserializeOwned;
 
 use crate::error::to_failure;
+
+pub use einmal::jobs::FailedMessage;
 
 /// An extractor: a value that is taken from the message, or from the handler's state of type `S`.
 ///

@@ -12,6 +12,7 @@ pub(crate) mod environment;
 pub(crate) mod failure;
 pub(crate) mod handle;
 mod health;
+mod hooks;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 mod logs;

@@ -49,6 +49,10 @@ pub(crate) struct RedriveArgs {
     /// Also run messages whose time to live has ended. By default, they are skipped.
     #[arg(long)]
     include_expired: bool,
+    /// Also run dead letters that have made a job through `on_dead_letter`. By default, they are skipped, because that
+    /// job may have undone their finished steps, which do not run again.
+    #[arg(long)]
+    include_hooked: bool,
     /// Call the steps again that have been in doubt for longer than their provider remembers a key. A call that did
     /// take effect is then repeated.
     #[arg(long, conflicts_with = "as_id")]
@@ -148,6 +152,7 @@ async fn redrive(
         max_failed: args.max_failed,
         as_id: args.as_id.clone(),
         include_expired: args.include_expired,
+        include_hooked: args.include_hooked,
     };
     let selection = store.operator.matching(args.filter.content()).select(&filter).await?;
     if selection.is_empty() {
@@ -378,6 +383,11 @@ fn describe_preview(preview: &Preview, calls_again: bool) -> String {
         (
             preview.expired,
             "will be skipped: the message has expired, and runs only with --include-expired. If it holds its key, archive it",
+        ),
+        (
+            preview.hooked,
+            "will be skipped: the consumer's `on_dead_letter` job may have undone its steps, so it runs only with \
+             --include-hooked. If it holds its key, archive it",
         ),
         (unreadable, "will be skipped: the dead letter can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),

@@ -9,6 +9,8 @@
 //!
 //! A crash between the steps can publish a dead letter twice, with the same ID.
 
+pub(crate) mod hook;
+
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
@@ -217,6 +219,7 @@ impl DeadLetter {
     /// - `einmal-topic`, `einmal-partition` and `einmal-offset`, or else `einmal-queue`
     /// - `einmal-sent-at`, `einmal-expires-at`, `einmal-first-at` and `einmal-last-at`, in Unix microseconds
     /// - `einmal-event` and `einmal-ordering-key`, if a [format](crate::format) or `order_by_field` has set them
+    /// - `einmal-hooked`, if the consumer's `on_dead_letter` queue has got a job for a message that was handled
     ///
     /// A header whose value is unknown is omitted.
     #[must_use]
@@ -241,6 +244,7 @@ impl DeadLetter {
             ("einmal-last-at", Some(micros(self.last_at))),
             copied(EVENT_HEADER),
             copied(ORDERING_KEY_HEADER),
+            copied(hook::MARK),
         ];
         all.into_iter()
             .filter_map(|(name, value)| Some((name, value?)))

@@ -102,6 +102,7 @@ pub(crate) struct Flow {
     /// The store's queue that holds this flow's dead letters, and its jobs or redriven messages.
     pub(crate) queue: QueueName,
     pub(crate) dead_letters: Publisher,
+    pub(crate) dead_letter_hook: Option<Arc<dyn outcome::hook::DeadLetterHook>>,
     pub(crate) outbox: Option<Arc<OutboxMonitor>>,
 
     // When a message may run.

@@ -30,6 +30,8 @@ mod amend;
 mod builder;
 pub(crate) mod dead_letters;
 pub(crate) mod decode;
+pub(crate) mod failed_message;
+pub(crate) mod hook;
 pub(crate) mod intake;
 mod job;
 mod sent;
@@ -58,6 +60,7 @@ pub use builder::JobsBuilder;
 pub use dead_letters::DeadJob;
 #[doc(hidden)]
 pub use decode::JobDecoder;
+pub use failed_message::FailedMessage;
 pub use intake::JobIntake;
 pub use job::{Job, MAX_JOB};
 pub use status::Status;

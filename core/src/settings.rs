@@ -9,6 +9,7 @@ use crate::error::InvalidSetting;
 use crate::flow::admission::control::{ControlSettings, PauseState};
 use crate::flow::claim::single_write::InboxMode;
 use crate::flow::execution::rebuild::{Log, Rebuilding};
+use crate::flow::outcome::hook::DeadLetterHook;
 use crate::flow::outcome::retries::resolve::{RetryChoices, Runner, StoreSupport, resolve};
 use crate::flow::{
     BatchState, Flow, Leases, Originals, Publisher, Reports, Routes, Spans, StoreClient, TxState,
@@ -57,6 +58,8 @@ pub struct Settings {
     pub(crate) policy: Policy,
     clock: Arc<dyn Clock>,
     dead_letters: Option<Arc<dyn DeadLetters>>,
+    /// Only a worker's builder sets this.
+    pub(crate) dead_letter_hook: Option<Arc<dyn DeadLetterHook>>,
     outbox: Option<Outbox>,
     recover: Option<Recover>,
     retry_rejected: bool,
@@ -92,6 +95,7 @@ impl Default for Settings {
             policy: Policy::default(),
             clock: Arc::new(SystemClock),
             dead_letters: None,
+            dead_letter_hook: None,
             outbox: None,
             recover: None,
             retry_rejected: false,
@@ -396,6 +400,9 @@ impl Settings {
         if self.stores_dead_letters {
             crate::store::require_queue(&*store, "store_dead_letters")?;
         }
+        if self.dead_letter_hook.is_some() {
+            crate::store::require_queue(&*store, "on_dead_letter")?;
+        }
         if self.rebuilding.is_some() {
             crate::store::require_queue(&*store, "rebuilds")?;
         }
@@ -412,6 +419,9 @@ impl Settings {
         let outbox = self.outbox.map(new_monitor).transpose()?;
         let outbox = outbox.map(|monitor| Arc::new(monitor.for_reader_of(&queue)));
         let store = TrackedStore::new(store, &self.policy, Arc::clone(&clock), self.mode.clone());
+        if let Some(hook) = &self.dead_letter_hook {
+            hook.check_consumer(&store, &queue)?;
+        }
         let activity = Arc::new(Activity::new(Arc::clone(&clock)));
         let repeats = Arc::new(Repeats::new(Arc::clone(&clock)));
         let client =
@@ -458,6 +468,7 @@ impl Settings {
             leases: Leases::new(client.clone(), self.policy, recovers),
             client,
             dead_letters: Publisher::new(routes, self.originals),
+            dead_letter_hook: self.dead_letter_hook,
             outbox,
             pause,
             control,

@@ -138,15 +138,19 @@ impl MqttWorker {
     /// Never returns.
     async fn trim_dead_letters(&self) {
         let Some(keep) = self.config.max_dead_letters else { return std::future::pending().await };
+        let mut queues = vec![self.jobs()];
+        queues.extend(einmal::__private::dead_letter_hook(&self.intake));
         loop {
-            // The job worker reports a failing store.
-            if let Ok(discarded @ 1..) = self.jobs().trim_dead_letters(keep).await {
-                let queue = self.jobs().name();
-                tracing::warn!(
-                    queue,
-                    discarded,
-                    "discarded the oldest dead letters above `max_dead_letters`"
-                );
+            for jobs in &queues {
+                // The job worker reports a failing store.
+                if let Ok(discarded @ 1..) = jobs.trim_dead_letters(keep).await {
+                    let queue = jobs.name();
+                    tracing::warn!(
+                        queue,
+                        discarded,
+                        "discarded the oldest dead letters above `max_dead_letters`"
+                    );
+                }
             }
             tokio::time::sleep(TRIM_INTERVAL).await;
         }

@@ -96,6 +96,7 @@ impl ActionRequest {
             max_failed: context.form.number("max_failed")?.unwrap_or(defaults.max_failed),
             as_id: context.id("as_id")?,
             include_expired: context.form.get("include_expired").is_some(),
+            include_hooked: context.form.get("include_hooked").is_some(),
         };
         let selection = select(context, &filter).await?;
         if selection.is_empty() {
@@ -107,11 +108,14 @@ impl ActionRequest {
     async fn confirmation(self, context: &RequestContext) -> PageResult {
         let Self { action, filter, params, options, selection } = self;
         let mut has_expired = false;
+        let mut has_hooked = false;
         let effect = match action {
             DeadLetterAction::Redrive => {
                 let warnings = redrive_warnings(context, &selection).await?;
                 let estimate = context.operator().estimate(&selection, &options).await?;
-                has_expired = estimate.preview.expired > 0;
+                has_hooked = estimate.preview.hooked > 0;
+                // A dead letter that has made a job is counted as such even if it has expired too.
+                has_expired = estimate.preview.expired > 0 || has_hooked;
                 let overtaken = describe_overtaken(context.operator(), &selection).await?;
                 html! {
                     (redrive_effect(&estimate, &options))
@@ -157,7 +161,7 @@ impl ActionRequest {
                 h2 { "What will happen" }
                 (effect)
             },
-            fields: html! { @if action == DeadLetterAction::Redrive { (redrive_fields(&options, has_expired)) } },
+            fields: html! { @if action == DeadLetterAction::Redrive { (redrive_fields(&options, has_expired, has_hooked)) } },
             target: action.link(&params.with("as_id", as_id).with_all("pick", context.query.all("pick"))),
             digest: selection.digest(),
             cancel: filter::params(&context.query).link(back),
@@ -278,6 +282,11 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
             "will be identified again: the ID is missing or used by a different message. A worker will run each new ID once.",
         ),
         ("expired", preview.expired, "will be skipped unless you include it below: the message has expired."),
+        (
+            "hooked",
+            preview.hooked,
+            "will be skipped unless you include it below: the consumer's on_dead_letter job may have undone its steps.",
+        ),
         ("unreadable", preview.unreadable, "will be skipped: the dead letter cannot be read."),
         (
             "gone",
@@ -304,7 +313,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
     }
 }
 
-fn redrive_fields(options: &RedriveOptions, has_expired: bool) -> Markup {
+fn redrive_fields(options: &RedriveOptions, has_expired: bool, has_hooked: bool) -> Markup {
     html! {
         .fields {
             label {
@@ -318,6 +327,9 @@ fn redrive_fields(options: &RedriveOptions, has_expired: bool) -> Markup {
         }
         @if has_expired {
             label.pick { input type="checkbox" name="include_expired" value="1"; " Also run the messages that have expired" }
+        }
+        @if has_hooked {
+            label.pick { input type="checkbox" name="include_hooked" value="1"; " Also run the dead letters that have made a job, without repeating their finished steps" }
         }
     }
 }

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use super::environment::Variables;
+use super::hooks::Hooks;
 use super::scopes::Scopes;
 use crate::handler::IntoHandler;
 
@@ -71,6 +72,8 @@ pub(crate) struct Wiring {
     pub(crate) health: Vec<(String, HealthCell)>,
     /// The scopes of the workers so far.
     pub(crate) scopes: Scopes,
+    /// The dead-letter hooks of the job queues so far.
+    pub(crate) hooks: Hooks,
     #[cfg(feature = "http")]
     pub(crate) mounts: Vec<super::http::Mount>,
     /// Whether the routes are mounted on a server that the service can't stop.
@@ -105,6 +108,7 @@ impl Wiring {
             parts: Vec::new(),
             health: health.into_iter().collect(),
             scopes: Scopes::default(),
+            hooks: Hooks::default(),
             #[cfg(feature = "http")]
             mounts: Vec::new(),
             #[cfg(any(feature = "api", feature = "webhook"))]

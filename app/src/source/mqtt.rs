@@ -145,6 +145,8 @@ impl Consumer<MqttTopics> {
 
     /// Keeps only the newest `count` dead letters, and logs how many it discards. By default all are kept, so on a
     /// device that nobody visits, one faulty sensor can fill the store.
+    ///
+    /// The same limit applies separately to the dead letters of the [`on_dead_letter`](Self::on_dead_letter) queue.
     pub fn max_dead_letters(self, count: u64) -> Self {
         self.configure_client(|config| config.max_dead_letters(count))
     }

@@ -6,4 +6,5 @@ pub(super) mod deferral;
 pub(super) mod end;
 pub(super) mod failed_attempts;
 pub(super) mod failure;
+pub(crate) mod hook;
 pub(crate) mod retries;

@@ -113,6 +113,9 @@ impl Jobs {
     /// Nothing changes either if its message has [expired](crate::Delivery::expires_at). To run it, remove the expiry time
     /// from the job's `delivery`.
     ///
+    /// A dead letter that has made a job through `on_dead_letter` stays too. It needs an operator's redrive with
+    /// [`include_hooked`](crate::operator::RedriveOptions::include_hooked).
+    ///
     /// Finished steps are skipped. If you have changed the job's key, they run again, and a warning names them.
     ///
     /// # Errors

@@ -102,6 +102,10 @@ pub async fn remove_old_doubts(
                 if !options.include_expired && dead_letter.delivery.as_ref().is_some_and(is_expired) {
                     continue;
                 }
+                let is_hooked = |delivery| crate::dead_letter::hook::is_marked(delivery, &dead_letter.id);
+                if !options.include_hooked && dead_letter.delivery.as_ref().is_some_and(is_hooked) {
+                    continue;
+                }
                 // Only its key and ID are needed, and a payload can be large.
                 calls.push(
                     operator.remove_old_doubts_of(DeadLetterInfo { delivery: None, ..dead_letter }, now),

@@ -71,11 +71,15 @@ pub struct RedriveOptions {
     /// are skipped.
     #[serde(default)]
     pub include_expired: bool,
+    /// Whether dead letters run although they have made a job through `on_dead_letter`. By default they are skipped,
+    /// because [that job](crate::jobs::FailedMessage) may have undone the finished steps, which do not run again.
+    #[serde(default)]
+    pub include_hooked: bool,
 }
 
 impl Default for RedriveOptions {
     fn default() -> Self {
-        Self { rate: 100, max_failed: 20, as_id: None, include_expired: false }
+        Self { rate: 100, max_failed: 20, as_id: None, include_expired: false, include_hooked: false }
     }
 }
 
@@ -170,7 +174,7 @@ pub struct RedriveCounts {
     /// Messages that failed again, and are new dead letters.
     pub failed: u32,
     /// Dead letters that were left in place, because their ID is no longer marked as failed by the attempt that
-    /// produced them, because the worker found no usable ID, or because the message has expired.
+    /// produced them, because the worker found no usable ID, or because the options exclude them.
     pub refused: u32,
     /// Dead letters that someone else had already removed.
     pub gone: u32,
@@ -274,6 +278,7 @@ impl Operator {
     /// once (`einmal redrive --as`), provided that the store doesn't know that ID.
     ///
     /// An expired message is skipped, unless the options [include it](RedriveOptions::include_expired).
+    /// So is a dead letter that has [made a job](RedriveOptions::include_hooked).
     ///
     /// Messages that the broker or another program dead-lettered have the reason `foreign`. The worker determines their
     /// IDs during the redrive, which is refused with `per_topic` or position-based IDs.

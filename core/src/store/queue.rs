@@ -95,6 +95,13 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// Returns an error if the store failed.
     async fn push(&self, entries: Vec<Entry>) -> Result<(), StoreError>;
 
+    /// Works like [`push`](Self::push) for the small job that accompanies a dead letter. A full store must take it, as
+    /// it takes the dead letter, or it could not drain.
+    #[doc(hidden)]
+    async fn __private_push_to_full_store(&self, entry: Entry) -> Result<(), StoreError> {
+        self.push(vec![entry]).await
+    }
+
     /// Accepts work for later processing. Decides on each key with the function [`accept`], then stores all accepted
     /// keys and their entries in one atomic write. A key that appears twice behaves like two calls.
     ///

@@ -169,6 +169,10 @@ impl<A: Adapter> WorkerBuilder<A> {
         &self.adapter
     }
 
+    pub(crate) const fn settings_mut(&mut self) -> &mut Settings {
+        &mut self.chosen.settings
+    }
+
     /// Sets the scope within which a message ID is handled once. The default is the consumer group or the queue. Two
     /// different scopes are refused.
     pub fn scope(mut self, scope: Scope) -> Self {

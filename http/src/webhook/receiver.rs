@@ -8,6 +8,7 @@
 
 mod accept;
 mod builder;
+mod hook;
 mod loss;
 mod ordering;
 mod origin;

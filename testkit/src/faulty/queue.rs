@@ -52,6 +52,10 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         self.faults.inject(Method::SettleMany, self.inner_queue()?.push(entries)).await
     }
 
+    async fn __private_push_to_full_store(&self, entry: Entry) -> Result<()> {
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.__private_push_to_full_store(entry)).await
+    }
+
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
         self.faults.inject(Method::SettleMany, self.inner_queue()?.accept(requests)).await
     }

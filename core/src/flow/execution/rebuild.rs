@@ -104,14 +104,26 @@ impl Rebuilding {
         mode: Mode,
         message: Option<&Message>,
     ) -> Result<bool, StoreError> {
-        let Some((message, predecessors)) = message.zip(self.predecessors.get()) else { return Ok(false) };
-        let position = log_position(flow, &message.delivery);
-        let sent_at = message.delivery.sent_at();
+        let Some(message) = message else { return Ok(false) };
+        self.has_handled(flow, mode, &message.delivery, message.dedup_key()).await
+    }
+
+    /// Returns whether a predecessor has handled `delivery`, whose key in this scope is `key`.
+    pub(in crate::flow) async fn has_handled(
+        &self,
+        flow: &Flow,
+        mode: Mode,
+        delivery: &Delivery,
+        key: Option<&DedupKey>,
+    ) -> Result<bool, StoreError> {
+        let Some(predecessors) = self.predecessors.get() else { return Ok(false) };
+        let position = log_position(flow, delivery);
+        let sent_at = delivery.sent_at();
         for Predecessor { cutover, has_waiting, has_outcomes } in predecessors {
             let is_covered =
                 position.as_ref().is_some_and(|at| cutover.covers(at, sent_at, flow.clock.wall()));
             let needs_record = mode.is_enforced() && if is_covered { *has_waiting } else { *has_outcomes };
-            let record = match message.dedup_key().filter(|_| needs_record) {
+            let record = match key.filter(|_| needs_record) {
                 Some(key) => {
                     flow.client.get(&DedupKey::new(cutover.previous.clone(), key.id().clone())).await
                 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tracing::Instrument;
 
 use super::failed_attempts::FailedAttempts;
+use super::hook;
 use crate::activity::Wait;
 use crate::claim::{Claim, Fence, Transition};
 use crate::clock::Timestamp;
@@ -221,7 +222,7 @@ pub(in crate::flow) async fn publish_unclaimed(
 }
 
 /// Sends `dead_letter` along `route`, with its span, log line and metric.
-async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<(), Unsettled> {
+async fn publish(flow: &Flow, route: &Route, mut dead_letter: DeadLetter) -> Result<(), Unsettled> {
     let span = flow.reports.spans.dead_letter(&flow.identifier.scope, dead_letter.key.as_ref(), &dead_letter);
     let key = dead_letter.key.as_ref().map(ToString::to_string);
     let position = dead_letter.delivery.position().clone();
@@ -230,6 +231,9 @@ async fn publish(flow: &Flow, route: &Route, dead_letter: DeadLetter) -> Result<
     let attempts = dead_letter.attempts;
     let _waiting = flow.client.activity.waiting(Wait::DeadLetter);
     let send = async {
+        if !matches!(route, Route::Nowhere) {
+            Box::pin(hook::before_publish(flow, &mut dead_letter)).await?;
+        }
         match route {
             Route::Nowhere => Err(DeadLetterError::no_destination(dead_letter.reason)),
             Route::Store => send_to_store(flow, dead_letter).await,

@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::events::SplitMessages;
 use super::{Erasure, ErasureReport, Obstacle, Occurrence};
+use crate::dead_letter::hook;
 use crate::error::{ELLIPSIS, InvalidSetting, MAX_REASON_LEN};
 use crate::message::delivery::KeptOriginal;
 use crate::message::id::DedupKey;
@@ -152,14 +153,22 @@ impl<'a> Redaction<'a> {
     ) -> bool {
         let content = Content::decode(&row.body);
         let own_key = stored.filter(|stored| stored.metadata.is_operation).and_then(StoredDeadLetter::key);
-        if own_key.is_some_and(|key| self.matched_in_steps.contains(&key)) {
+        // The job of a dead-letter hook is a copy of its message, so it matches by that message's steps too.
+        let failed_key = stored.and_then(|stored| hook::failed_key(&stored.delivery));
+        if own_key.iter().chain(&failed_key).any(|key| self.matched_in_steps.contains(key)) {
             return true;
         }
         let mut parts = vec![note];
         let mut keys = Vec::<&[u8]>::new();
         parts.extend(row.history.last_error.iter().map(String::as_bytes));
         if let Some(content) = &content {
-            parts.extend(content.headers.iter().flat_map(|(name, value)| [name.as_bytes(), &**value]));
+            for (name, value) in &content.headers {
+                parts.push(name.as_bytes());
+                parts.push(match str::from_utf8(value) {
+                    Ok(text) if [hook::SCOPE, hook::SOURCE].contains(&&**name) => self.searched_part(text),
+                    _ => &**value,
+                });
+            }
             parts.extend(content.attributes.iter().map(|(_, value)| value.as_bytes()));
             keys.extend(content.ordering_key.as_deref());
         }

@@ -12,13 +12,13 @@ use super::log::LogEntry;
 use super::split::Split;
 use crate::claim::{Fence, Phase, Record};
 use crate::clock::Timestamp;
-use crate::dead_letter::operation_id;
+use crate::dead_letter::{hook, operation_id};
 use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::flow::claim::stored_content;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
-use crate::message::id::{DedupKey, MessageId};
+use crate::message::id::DedupKey;
 use crate::message::identify::Identity;
 use crate::operator::index::NumberedRows;
 use crate::operator::markers::{Marker, REDRIVEN_WITH_ID};
@@ -54,6 +54,8 @@ pub struct Preview {
     pub refused: u64,
     /// Dead letters that would stay, because their message has expired. See [`RedriveOptions::include_expired`].
     pub expired: u64,
+    /// Dead letters that would stay, because they have made a job. See [`RedriveOptions::include_hooked`].
+    pub hooked: u64,
     /// Dead letters from the broker or another program. Their worker determines their IDs, and runs them unless they
     /// are completed.
     pub foreign: u64,
@@ -131,8 +133,10 @@ pub(super) struct Candidate {
     pub(super) split: Option<Split>,
     /// The reason and error of the earlier failure.
     cause: String,
-    /// Whether the message has expired, and the operator has not included such messages.
+    /// Whether the message has expired or has made a hook's job, and the operator has not included such messages.
     pub(super) is_excluded: bool,
+    /// Whether the hook's job is a reason for that.
+    is_excluded_by_hook: bool,
     /// The message's fingerprints, if they were needed. The first is stored with its key.
     fingerprints: Vec<Fingerprint>,
 }
@@ -142,8 +146,7 @@ pub(super) struct Candidates<'a> {
     operator: &'a Operator,
     queue: QueueName,
     rows: NumberedRows,
-    as_id: Option<MessageId>,
-    include_expired: bool,
+    options: RedriveOptions,
     /// Available only in a worker.
     flow: Option<&'a Flow>,
 }
@@ -157,14 +160,13 @@ impl<'a> Candidates<'a> {
         flow: Option<&'a Flow>,
     ) -> Self {
         let rows = operator.rows_by_number(queue, numbers);
-        let as_id = options.as_id.clone();
-        Self { operator, queue: queue.clone(), rows, as_id, include_expired: options.include_expired, flow }
+        Self { operator, queue: queue.clone(), rows, options: options.clone(), flow }
     }
 
     /// Returns a reader for just the dead letter `number`.
     pub(super) fn only(&self, number: u64) -> Self {
         let rows = self.operator.rows_by_number(&self.queue, vec![number]);
-        Self { queue: self.queue.clone(), rows, as_id: self.as_id.clone(), ..*self }
+        Self { queue: self.queue.clone(), rows, options: self.options.clone(), ..*self }
     }
 
     /// Returns the dead letter `number`, or `None` if it is gone. Numbers must be requested in ascending order.
@@ -174,7 +176,7 @@ impl<'a> Candidates<'a> {
             return Ok(None);
         };
         load(&self.operator.store, self.queue.as_str(), &mut stored.delivery).await?;
-        Candidate::new(self.operator, &row, stored, self.as_id.clone(), self.include_expired, self.flow).await
+        Candidate::new(self.operator, &row, stored, &self.options, self.flow).await
     }
 }
 
@@ -184,11 +186,14 @@ impl Candidate {
         operator: &Operator,
         row: &Listed,
         mut stored: StoredDeadLetter,
-        as_id: Option<MessageId>,
-        include_expired: bool,
+        options: &RedriveOptions,
         flow: Option<&Flow>,
     ) -> Result<Option<Self>, StoreError> {
         let Some(own) = stored.key() else { return Ok(None) };
+        let as_id = options.as_id.clone();
+        let include_expired = options.include_expired;
+        let is_hooked = stored.metadata.id.as_deref().is_some_and(|id| hook::is_marked(&stored.delivery, id));
+        stored.delivery = hook::without_mark(stored.delivery);
         // If it is identified by its delivery, a redrive that was interrupted must find the same ID again.
         let name = format!("{} {}", row.number, stored.id().unwrap_or_default());
         stored.delivery = stored.delivery.known_as(&name);
@@ -218,9 +223,10 @@ impl Candidate {
             // A worker runs an expired message only if its cause says that the operator knew.
             cause = format!("{cause}; {EXPIRED}");
         }
-        let is_excluded = is_expired && !include_expired;
+        let is_excluded_by_hook = is_hooked && !options.include_hooked;
+        let is_excluded = is_excluded_by_hook || is_expired && !include_expired;
         let whole =
-            Self { key, key_source, stored, split: None, cause, is_excluded, fingerprints: Vec::new() };
+            Self { key, key_source, stored, split: None, cause, is_excluded, is_excluded_by_hook, fingerprints: Vec::new() };
         let Some(flow) = flow else { return Ok(Some(whole)) };
         let found = operator.call(identify(flow, &whole.stored, &reason, error)).await?;
         Ok(Some(match found {
@@ -236,6 +242,7 @@ impl Candidate {
                         split: None,
                         cause,
                         is_excluded,
+                        is_excluded_by_hook,
                         fingerprints: Vec::new(),
                     }
                     .with_identity(found)
@@ -464,7 +471,11 @@ impl Operator {
                 for (dead_letter, record) in batch.iter().zip(records) {
                     let decision = dead_letter.decide_among_others(self, record.as_ref()).await?;
                     if matches!(decision, RedriveDecision::Run(_)) && dead_letter.is_excluded {
-                        preview.expired += 1;
+                        let count = match dead_letter.is_excluded_by_hook {
+                            true => &mut preview.hooked,
+                            false => &mut preview.expired,
+                        };
+                        *count += 1;
                         continue;
                     }
                     if matches!(decision, RedriveDecision::Run(_)) && record.as_ref().is_some_and(is_parked) {

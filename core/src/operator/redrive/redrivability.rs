@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::candidate::{RedriveDecision, decide_operation, has_expired};
 use crate::claim::{Phase, Record};
-use crate::dead_letter::operation_id;
+use crate::dead_letter::{hook, operation_id};
 use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection};
 
 /// Whether a redrive would run a dead letter now.
@@ -44,6 +44,9 @@ pub enum Redrivability {
     IdReused,
     /// Its message has expired, so it runs only if you [include it](super::RedriveOptions::include_expired).
     Expired,
+    /// It has made a job through `on_dead_letter`, so it runs only if you
+    /// [include it](super::RedriveOptions::include_hooked).
+    Hooked,
 }
 
 impl Redrivability {
@@ -75,6 +78,10 @@ impl Redrivability {
             Self::Expired => {
                 "This message has expired, so a redrive skips it unless you include expired messages \
                  (`--include-expired`)."
+            }
+            Self::Hooked => {
+                "This dead letter has made a job through `on_dead_letter`, which may have undone its finished steps. \
+                 Those steps do not run again, so a redrive skips it unless you include it (`--include-hooked`)."
             }
             Self::Archived => "This dead letter is in the archive. Restore it to redrive it.",
             Self::Unreadable => "This dead letter can't be decoded, so it can only be archived.",
@@ -138,7 +145,11 @@ impl Operator {
     pub async fn redrivability(&self, dead_letter: &DeadLetterInfo) -> Result<Redrivability> {
         let record = self.records(dead_letter.key.iter().collect()).await?.pop().flatten();
         let is_expired = |delivery| has_expired(delivery, dead_letter.error.as_deref(), self.now());
+        let is_hooked = |delivery| hook::is_marked(delivery, &dead_letter.id);
         Ok(match Redrivability::new(dead_letter, record.as_ref()) {
+            Redrivability::Ready if dead_letter.delivery.as_ref().is_some_and(is_hooked) => {
+                Redrivability::Hooked
+            }
             Redrivability::Ready if dead_letter.delivery.as_ref().is_some_and(is_expired) => {
                 Redrivability::Expired
             }

@@ -2,6 +2,7 @@
 //!
 //! The rules, the headers and the audit entry are the same as for a planned redrive.
 
+use super::RedriveOptions;
 use super::candidate::{Candidate, RedriveDecision};
 use crate::error::StoreError;
 use crate::flow::Flow;
@@ -27,8 +28,9 @@ impl Operator {
     where
         F: Future<Output = Result<Vec<AcceptAnswer>, StoreError>>,
     {
+        let options = RedriveOptions { as_id, ..RedriveOptions::default() };
         let Some(mut candidate) =
-            Candidate::new(self, row, stored, as_id, /* include_expired */ false, None).await?
+            Candidate::new(self, row, stored, &options, None).await?
         else {
             return Ok(false);
         };

@@ -161,6 +161,11 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.access(queue_changes.bytes(), |access| access.attach(queue_changes)).await
     }
 
+    async fn __private_push_to_full_store(&self, entry: Entry) -> Result<()> {
+        let queue_changes = QueueChanges::from(vec![entry]);
+        self.access(queue_changes.bytes(), |access| access.attach(queue_changes)).await
+    }
+
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
         self.handle.accept(&requests).await
     }

@@ -52,6 +52,7 @@ impl WebhookReceiver {
             policy: Policy::default(),
             overrides: Overrides::default(),
             dead_letters: None,
+            hook: None,
             mode: None,
             bound: None,
             worker: None,
@@ -110,6 +111,7 @@ pub struct WebhookReceiverBuilder {
     policy: Policy,
     overrides: Overrides,
     dead_letters: Option<Arc<dyn DeadLetters>>,
+    pub(super) hook: Option<Jobs>,
     mode: Option<ModeSwitch>,
     bound: Option<Bound>,
     worker: Option<WorkerConfig>,
@@ -395,6 +397,9 @@ impl WebhookReceiverBuilder {
         if !self.ordering_keys.is_empty() {
             return Err(InvalidSetting::new("ordering_key", problem));
         }
+        if self.hook.is_some() {
+            return Err(InvalidSetting::new("on_dead_letter", problem));
+        }
         if self.retries.iter().any(Option::is_some) {
             return Err(InvalidSetting::new("durable_retries", problem));
         }
@@ -481,8 +486,10 @@ impl WebhookReceiverBuilder {
         let jobs = if self.is_shared_across_origins { jobs.shared_across_origins() } else { jobs };
         let jobs = jobs.bound(self.bound.unwrap_or_default()).reserve(!self.provider.comes_back).build()?;
         let destination = self.dead_letters.clone().map_or(JobLetters::Store, JobLetters::To);
-        let dead_letters = Arc::clone(self.dead_letters.get_or_insert_with(|| Arc::new(jobs.clone())));
-        let worker = jobs.worker();
+        let dead_letters = self.dead_letters.take().unwrap_or_else(|| Arc::new(jobs.clone()));
+        let dead_letters = einmal::__private::hooked_destination(dead_letters, self.hook.as_ref(), &scope);
+        self.dead_letters = Some(Arc::clone(&dead_letters));
+        let worker = einmal::__private::with_dead_letter_hook(jobs.worker(), self.hook.as_ref());
         let worker = worker.policy(policy).fingerprint(self.fingerprint.clone());
         let without_lanes = self.worker.map(|config| WorkerConfig { lanes: Lanes::default(), ..config });
         let worker = without_lanes.into_iter().fold(worker, JobWorkerBuilder::worker);
