@@ -11,6 +11,7 @@
 mod api;
 mod crashes;
 mod custom_sources;
+mod dead_letter_hook;
 mod defaults;
 mod discarded;
 mod environment;

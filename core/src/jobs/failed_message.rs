@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::dead_letter::{DeadLetter, hook};
 use crate::message::delivery::{Delivery, Header, Position};
-use crate::message::id::{MessageId, Scope};
+use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::steps::{StepState, StoredStep};
 
 /// A message that was dead-lettered, as the handler of its consumer's `on_dead_letter` queue receives it. `Debug` omits
@@ -71,7 +71,7 @@ impl FailedMessage {
             .with_key(original.key().cloned())
             .with_headers(own_headers(original));
         let mut failed = Self {
-            scope: key.map_or(scope, |key| key.scope()).clone(),
+            scope: key.map_or(scope, DedupKey::scope).clone(),
             id: key.map(|key| key.id().clone()),
             reason: dead_letter.reason.code().to_owned(),
             error: dead_letter.error_message(),

@@ -51,7 +51,8 @@ pub fn hooked_destination(
 /// For an adapter that discards dead letters by itself: returns the hook of its worker.
 #[must_use]
 pub fn dead_letter_hook(intake: &JobIntake) -> Option<&Jobs> {
-    let hook: &dyn Any = intake.worker().worker.flow().dead_letter_hook.as_deref()?;
+    let hook = intake.worker().worker.flow().dead_letter_hook.as_deref()?;
+    let hook: &dyn Any = hook;
     hook.downcast_ref()
 }
 
@@ -96,10 +97,10 @@ impl DeadLetterHook for Jobs {
             None => Vec::new(),
         };
         let mut failed = FailedMessage::new(dead_letter, scope, steps);
+        if self.push_if_it_fits(&id, &failed).await? {
+            return Ok(());
+        }
         if failed.message.size() > MAX_SIZE_IN_FULL_STORE {
-            if self.push_if_it_fits(&id, &failed).await? {
-                return Ok(());
-            }
             failed = failed.without_payload(MAX_SIZE_IN_FULL_STORE);
         }
         let entry = self.hook_entry(&id, &failed).map_err(|_| encoding_error())?;
