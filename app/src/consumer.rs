@@ -293,7 +293,8 @@ impl<K: Source> Consumer<K> {
 
     /// Builds the worker, and adds it to the service.
     fn build(self, wiring: &mut Wiring, handler: ErasedHandler) -> anyhow::Result<()> {
-        let Self { source, dead_letters, hook: dead_letter_hook, default_scope, scopes, ids, drain, changes } = self;
+        let Self { source, dead_letters, hook: dead_letter_hook, default_scope, scopes, ids, drain, changes } =
+            self;
         source.check()?;
         if let Some((queue, hook)) = source.job_queue().zip(dead_letter_hook.as_ref()) {
             wiring.hooks.add(queue, hook.name())?;

@@ -77,7 +77,8 @@ async fn waiting_sizes(store: &impl DedupStore) -> Vec<usize> {
 }
 
 async fn wait_for_dead_letters(jobs: &Jobs, count: usize) {
-    until_async("the dead letters", TIMEOUT, async || jobs.dead_letters(10).await.unwrap().len() == count).await;
+    until_async("the dead letters", TIMEOUT, async || jobs.dead_letters(10).await.unwrap().len() == count)
+        .await;
 }
 
 #[tokio::test]
@@ -93,7 +94,8 @@ async fn job_has_the_message_its_failure_and_its_steps() {
         steps.run_at_most_once("motor", async |_| Err::<(), _>(io::Error::other("jam"))).await.unwrap_err();
         Err(Failure::park("the motor is stuck"))
     }
-    let (store, reports, (mut broker, source)) = (MemoryStore::default(), Reports::default(), manual_source());
+    let (store, reports, (mut broker, source)) =
+        (MemoryStore::default(), Reports::default(), manual_source());
     let hook = queue(&store, "failed");
     let orders = Consumer::from_source(source, "vending").id_at("/id").on_dead_letter(&hook);
     let service = Service::builder(store.clone()).consume(orders, Plain(vend));
@@ -121,7 +123,8 @@ async fn job_has_the_message_its_failure_and_its_steps() {
 
 #[tokio::test]
 async fn malformed_and_expired_messages_make_a_job_and_a_conflict_makes_none() {
-    let (store, reports, (mut broker, source)) = (MemoryStore::default(), Reports::default(), manual_source());
+    let (store, reports, (mut broker, source)) =
+        (MemoryStore::default(), Reports::default(), manual_source());
     let hook = queue(&store, "failed");
     let orders = Consumer::from_source(source, "vending").id_at("/id").on_dead_letter(&hook);
     let service = Service::builder(store.clone()).consume(orders, handler(async || ()));
@@ -149,7 +152,8 @@ async fn job_of_a_split_message_has_only_its_own_event() {
     async fn reject_b(context: Context) -> Result<(), Failure> {
         if context.key().id().as_str() == "b" { reject(context).await } else { Ok(()) }
     }
-    let (store, reports, (mut broker, source)) = (MemoryStore::default(), Reports::default(), manual_source());
+    let (store, reports, (mut broker, source)) =
+        (MemoryStore::default(), Reports::default(), manual_source());
     let hook = queue(&store, "failed");
     let orders = Consumer::from_source(source, "vending").format(JsonArray::at("/orders")).id_at("/id");
     let service = Service::builder(store.clone()).consume(orders.on_dead_letter(&hook), Plain(reject_b));
@@ -168,8 +172,9 @@ async fn job_precedes_its_dead_letter_and_a_second_publication_is_a_duplicate() 
     dlq.fail_next(1);
     let destination = JobLetters::To(Arc::new(dlq.clone()));
     let consumer = Consumer::jobs(&work).configure(|builder| builder.dead_letters(Some(destination)));
-    let running =
-        Running::start(Service::builder(store.clone()).consume(consumer.on_dead_letter(&hook), Plain(reject)));
+    let running = Running::start(
+        Service::builder(store.clone()).consume(consumer.on_dead_letter(&hook), Plain(reject)),
+    );
     until("the dead letter", || dlq.published().len() == 1).await;
     running.stop().await.unwrap();
     assert_eq!(waiting_sizes(&store).await.len(), 2, "the failed publication was preceded by a job too");
@@ -215,7 +220,7 @@ async fn full_queue_and_full_store_accept_the_job() {
     wait_for_dead_letters(&work, 2).await;
 
     let sizes = waiting_sizes(&store).await;
-    assert!(matches!(sizes[..], [_, ..1024, 8192..16384]), "only the large payload is left out: {sizes:?}");
+    assert!(matches!(sizes[..], [_, 0..1024, 8192..16384]), "only the large payload is left out: {sizes:?}");
     running.stop().await.unwrap();
 }
 
@@ -314,12 +319,13 @@ async fn accepted_webhooks_make_a_job_even_without_an_id() {
 
 #[tokio::test]
 async fn hooks_that_form_a_cycle_are_refused_and_a_chain_is_not() {
-    for (hooks, is_cycle) in [(&[0][..], true), (&[1, 2, 0], true), (&[1, 2], false), (&[2, 2], false)] {
+    for (hooks, is_cycle) in
+        [(vec![0_usize], true), (vec![1, 2, 0], true), (vec![1, 2], false), (vec![2, 2], false)]
+    {
         let store = MemoryStore::default();
         let queues = ["a", "b", "c"].map(|name| queue(&store, name));
         let mut service = Service::builder(store);
-        for (jobs, hook) in queues.iter().zip(hooks) {
-            let hook: usize = *hook;
+        for (jobs, &hook) in queues.iter().zip(&hooks) {
             service = service.consume(Consumer::jobs(jobs).on_dead_letter(&queues[hook]), Plain(reject));
         }
         match service.run_until(async {}).await {

@@ -203,7 +203,8 @@ fn parse_dead_letter(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(S
     };
     let mut headers = dead_letter.headers().to_vec();
     headers.retain(|(name, _)| {
-        !name.starts_with(DeadLetter::HEADER_PREFIX) || [EVENT_HEADER, ORDERING_KEY_HEADER, crate::dead_letter::hook::MARK].contains(&&**name)
+        !name.starts_with(DeadLetter::HEADER_PREFIX)
+            || [EVENT_HEADER, ORDERING_KEY_HEADER, crate::dead_letter::hook::MARK].contains(&&**name)
     });
     let delivery = dead_letter
         .clone()

@@ -35,8 +35,9 @@ impl Operator {
 
         let sample = sample(selection, total);
         let mut preview = self.preview(&sample, options).await?;
-        let Preview { run, run_as_new, in_doubt, answered, id_reused, refused, expired, hooked, gone, .. } =
-            &mut preview;
+        let Preview {
+            run, run_as_new, in_doubt, answered, id_reused, refused, expired, hooked, gone, ..
+        } = &mut preview;
         // Scaling the running sum leaves no rounding error in the total.
         let mut sum = 0;
         let mut scaled_sum = 0;

@@ -286,6 +286,34 @@ async fn only_the_newest_dead_letters_are_kept() {
     .await;
 }
 
+#[tokio::test]
+async fn max_dead_letters_also_limits_those_of_the_hook() {
+    async fn reject(_: Context) -> Result<(), Failure> {
+        Err(Failure::reject("unknown sensor"))
+    }
+    let store = MemoryStore::default();
+    let hook = einmal::jobs::Jobs::builder(store.clone(), "failed").build().unwrap();
+    for offset in 0..5 {
+        let job = einmal::Delivery::new(einmal::Position::in_log("t", 0, offset), None);
+        let reason = einmal::DeadLetterReason::Tombstone;
+        let dead_letter = einmal::DeadLetter::from_message(job, reason, einmal::Timestamp::MIN);
+        einmal::DeadLetters::publish(&hook, dead_letter).await.unwrap();
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = MqttConfig::builder(listener.local_addr().unwrap().to_string(), "t", "wire");
+    let builder = MqttWorker::builder(config.max_dead_letters(2).build().unwrap());
+    let worker = einmal::__private::with_dead_letter_hook(builder, Some(&hook)).build(store, reject).unwrap();
+    let trimmed = async {
+        while hook.dead_letters(5).await.unwrap().len() != 2 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        ended = worker.run(CancellationToken::new()) => panic!("{ended:?}"),
+        trimmed = tokio::time::timeout(Duration::from_secs(60), trimmed) => trimmed.unwrap(),
+    }
+}
+
 #[test]
 fn addresses_are_read_in_their_usual_spellings_and_never_show_a_password() {
     for (text, shown) in [

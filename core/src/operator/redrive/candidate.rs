@@ -225,8 +225,16 @@ impl Candidate {
         }
         let is_excluded_by_hook = is_hooked && !options.include_hooked;
         let is_excluded = is_excluded_by_hook || is_expired && !include_expired;
-        let whole =
-            Self { key, key_source, stored, split: None, cause, is_excluded, is_excluded_by_hook, fingerprints: Vec::new() };
+        let whole = Self {
+            key,
+            key_source,
+            stored,
+            split: None,
+            cause,
+            is_excluded,
+            is_excluded_by_hook,
+            fingerprints: Vec::new(),
+        };
         let Some(flow) = flow else { return Ok(Some(whole)) };
         let found = operator.call(identify(flow, &whole.stored, &reason, error)).await?;
         Ok(Some(match found {

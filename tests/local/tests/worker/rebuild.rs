@@ -166,6 +166,19 @@ async fn rebuild_runs_every_message_and_sends_only_what_the_old_consumer_did_not
 }
 
 #[tokio::test]
+async fn rebuild_makes_no_hook_job_for_a_message_of_the_old_consumer() {
+    let new = Group::new("new", &[2]);
+    let hook = Jobs::builder(new.store.clone(), "failed").clock(new.clock.shared()).build().unwrap();
+    let builder = einmal::__private::with_dead_letter_hook(new.builder(Some("old")), Some(&hook));
+    let reject = |_: Context| std::future::ready(Err::<(), _>(Failure::reject("no rate")));
+    let mut running = run(builder.build(new.store.clone(), reject).unwrap());
+    new.deliver(&mut running, records(&["abc"])).await;
+    new.stop(running).await;
+    let counts = einmal::DedupStore::queue(&new.store).unwrap().look().await.unwrap();
+    assert_eq!(counts.iter().find(|counts| counts.queue.as_str() == hook.name()).unwrap().waiting, 1);
+}
+
+#[tokio::test]
 async fn recorded_position_outlasts_a_restart_durable_retries_and_the_brokers_offsets() {
     let new = Group::new("new", &[2, 1]);
     new.consume(Some("old"), "bc", &["abc"]).await;

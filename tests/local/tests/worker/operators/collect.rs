@@ -34,6 +34,25 @@ async fn collected_dead_letter_is_not_imported_again_after_its_key_is_forgotten(
 }
 
 #[tokio::test]
+async fn imported_dead_letter_is_skipped_only_if_a_hook_has_marked_that_dead_letter() {
+    use einmal::operator::Redrivability;
+
+    let mut fixture = Fixture::new();
+    fixture.deliver(["a"]).await;
+    let original = fixture.broker_dlq.published().remove(0);
+    for (mark, expected) in [(&*original.id, Redrivability::Hooked), ("forwarded", Redrivability::Ready)] {
+        let mut marked = original.clone();
+        marked.delivery = marked.delivery.with_headers(vec![header("einmal-hooked", mark)]);
+        let headers = marked.headers().into_iter().map(|(name, value)| header(name, &value)).collect();
+        let read = Delivery::new(Position::in_queue("dead-letter"), None).with_headers(headers);
+        let operator = Operator::new(MemoryStore::default());
+        operator.collect(&[read], None, Reading::Moves).await.unwrap();
+        let imported = operator.dead_letters(&Filter::default(), 1).await.unwrap();
+        assert_eq!(operator.redrivability(&imported[0]).await.unwrap(), expected);
+    }
+}
+
+#[tokio::test]
 async fn copy_of_a_completed_message_is_skipped_only_on_request() {
     let mut fixture = Fixture::new();
     fixture.deliver(["a"]).await;
