@@ -13,6 +13,7 @@ pub(crate) mod failure;
 pub(crate) mod follows;
 pub(crate) mod handle;
 mod health;
+mod hooks;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 mod logs;

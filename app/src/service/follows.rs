@@ -42,7 +42,10 @@ impl Follows {
             }
             for (_, candidate) in found {
                 let refusal = |reason| {
-                    InvalidSetting::new("follows", format!("names {name:?}, which can't be followed, because {reason}"))
+                    InvalidSetting::new(
+                        "follows",
+                        format!("names {name:?}, which can't be followed, because {reason}"),
+                    )
                 };
                 consumers.push((name.clone(), candidate.clone().map_err(refusal)?));
             }

@@ -17,6 +17,7 @@ use tracing::Span;
 
 use super::environment::Variables;
 use super::follows::Follows;
+use super::hooks::Hooks;
 use super::scopes::Scopes;
 use crate::handler::IntoHandler;
 
@@ -73,6 +74,8 @@ pub(crate) struct Wiring {
     /// The scopes of the workers so far.
     pub(crate) scopes: Scopes,
     pub(crate) follows: Follows,
+    /// The dead-letter hooks of the job queues so far.
+    pub(crate) hooks: Hooks,
     #[cfg(feature = "http")]
     pub(crate) mounts: Vec<super::http::Mount>,
     /// Whether the routes are mounted on a server that the service can't stop.
@@ -108,6 +111,7 @@ impl Wiring {
             health: health.into_iter().collect(),
             scopes: Scopes::default(),
             follows: Follows::default(),
+            hooks: Hooks::default(),
             #[cfg(feature = "http")]
             mounts: Vec::new(),
             #[cfg(any(feature = "api", feature = "webhook"))]
