@@ -14,8 +14,8 @@ impl<K: Source> Consumer<K> {
     /// handler is an ordinary one, and takes a [`FailedMessage`].
     ///
     /// The job is stored before the dead letter is published, and no limit refuses it. Malformed and expired messages
-    /// make a job too. A conflict makes none, because its ID may belong to a completed message, and neither does an
-    /// operator's action.
+    /// make a job too. A conflict or a late message makes none, because its ID may belong to a completed message,
+    /// and neither does an operator's action.
     ///
     /// The handler may undo finished steps, which a redrive would skip. A redrive therefore leaves such a dead letter
     /// out, unless it [includes](einmal::operator::RedriveOptions::include_hooked) it.

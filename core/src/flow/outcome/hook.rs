@@ -12,6 +12,7 @@ use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, hook};
 use crate::error::{InvalidSetting, StoreError};
 use crate::flow::Flow;
 use crate::message::id::Scope;
+use crate::outcome::FailReason;
 use crate::store::local::TrackedStore;
 use crate::store::queue::QueueName;
 
@@ -48,6 +49,8 @@ pub(crate) async fn notify(
     let is_operation = match &dead_letter.reason {
         // The ID belongs to another message, which may have completed.
         DeadLetterReason::Conflict => return Ok(()),
+        // Its ID has expired, so it may be a duplicate of a completed message too.
+        DeadLetterReason::Failed(reason) if *reason == FailReason::late() => return Ok(()),
         DeadLetterReason::Failed(reason) if reason.is_by_operator() => return Ok(()),
         DeadLetterReason::Failed(_) => dead_letter.key.is_some(),
         _ => false,
