@@ -56,7 +56,7 @@ pub struct StoreError {
     kind: StoreErrorKind,
     message: String,
     /// The key or scope that the error concerns.
-    subject: Option<String>,
+    subject: Option<Box<str>>,
     source: Option<Arc<dyn Error + Send + Sync>>,
     /// Set if the message, or an outer error, already says what to do.
     omits_advice: bool,
@@ -115,7 +115,7 @@ impl StoreError {
 
     /// Adds the key or scope that the error concerns.
     pub(crate) fn concerning(mut self, subject: &impl fmt::Display) -> Self {
-        self.subject = Some(subject.to_string());
+        self.subject = Some(subject.to_string().into());
         self
     }
 

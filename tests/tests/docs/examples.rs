@@ -171,8 +171,7 @@ fn readme_shows_the_handler_and_the_consumer_of_the_inbox_example() {
 /// The edge guide requires a device's name, whereas `einmal-gateway` must also open the stores that have none.
 const GATEWAY_SCOPE: &str = r#"    let scope = scope::choose(&store).await?;
 "#;
-const GUIDE_SCOPE: &str = r#"    // Gateways with the same scope forward different readings under one ID. Cloned images share a host name.
-    let scope = std::env::var("DEVICE_NAME").context("set DEVICE_NAME to a unique, permanent name")?;
+const GUIDE_SCOPE: &str = r#"    let scope = std::env::var("DEVICE_NAME").context("set DEVICE_NAME to a unique, permanent name")?;
 "#;
 
 /// Returns what a guide says in place of an example's dependency on a checkout.

@@ -240,9 +240,10 @@ async fn conflict_without_dead_letters_does_not_stop_the_later_events_of_its_web
     let provider = Provider::custom("acme", |_| Ok(Verified::Event(Some("1".into()))));
     let shop = Shop::new();
     let receiver = shop.waiting(one_sender(provider).format(JsonArray));
-    let bodies = [&format!(r#"[{{"a":1}},{FAILS}]"#), r#"[{"a":2},{"b":1}]"#];
-    assert_eq!(shop.post(&receiver, &bodies).await, [500, 422]);
-    assert_eq!(shop.handled.lines(), [r#"{"a":1}"#, r#"{"b":1}"#]);
+    // The second webhook has a conflict, a duplicate and a new event.
+    let bodies = [r#"[{"a":1},{"b":1}]"#, r#"[{"a":2},{"b":1},{"c":1}]"#];
+    assert_eq!(shop.post(&receiver, &bodies).await, [200, 422]);
+    assert_eq!(shop.handled.lines(), [bodies[0], bodies[0], bodies[1]]);
 }
 
 #[tokio::test]
