@@ -16,6 +16,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod awaiting_jobs;
 mod fill_level;
 mod id_seeds;
 mod message;
@@ -28,6 +29,7 @@ mod suppression;
 use std::fmt;
 use std::sync::Arc;
 
+pub(crate) use awaiting_jobs::Awaited;
 pub(crate) use fill_level::FillLevel;
 pub use message::Message;
 pub(crate) use message::{Content, SentJob};

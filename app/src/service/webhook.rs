@@ -111,7 +111,7 @@ fn accepting(
         let overrides =
             |scope: &str, policy| read_overrides(wiring, scope, policy, PartKind::AcceptedWebhook);
         let receiver = receiver.with_overrides(overrides);
-        let has_order = receiver.__private_may_have_order();
+        let has_order = receiver.__private_has_ordering_key();
         let (receiver, worker) = build(receiver, wiring)?;
         let followed = match has_order {
             true => Followed::from_accepted(&worker),

@@ -25,7 +25,7 @@ impl Consumer<Jobs> {
     /// retry or as a dead letter that holds its key, delays only the jobs with the same
     /// [ordering key](crate::Job::ordering_key), and the jobs without a key.
     ///
-    /// The wait is no attempt, and does not count towards the job's deadline. A job waits again after a snooze, but not
+    /// The wait is no attempt, and does not start the job's deadline. A job waits again after a snooze, but not
     /// after a failure.
     ///
     /// ```

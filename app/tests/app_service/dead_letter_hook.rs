@@ -10,7 +10,8 @@ use einmal::operator::{Actor, Erasure, Filter, Operator, Redrivability, RedriveO
 use einmal::outbox::Bound;
 use einmal::store::queue::{ListKind, QueueName};
 use einmal::{
-    Context, DedupStore, Delivery, Failure, MemoryStore, Position, SledConfig, SledStore, Timestamp,
+    Context, DedupStore, Delivery, Failure, MemoryStore, OnLate, Policy, Position, SledConfig, SledStore,
+    Timestamp,
 };
 use einmal_app::axum::Router;
 use einmal_app::extract::FailedMessage;
@@ -122,11 +123,12 @@ async fn job_has_the_message_its_failure_and_its_steps() {
 }
 
 #[tokio::test]
-async fn malformed_and_expired_messages_make_a_job_and_a_conflict_makes_none() {
+async fn malformed_and_expired_messages_make_a_job_and_conflicts_and_late_ones_make_none() {
     let (store, reports, (mut broker, source)) =
         (MemoryStore::default(), Reports::default(), manual_source());
     let hook = queue(&store, "failed");
     let orders = Consumer::from_source(source, "vending").id_at("/id").on_dead_letter(&hook);
+    let orders = orders.policy(Policy::builder().on_late(OnLate::DeadLetter).build().unwrap());
     let service = Service::builder(store.clone()).consume(orders, handler(async || ()));
     let running = Running::start(service.consume(&hook, recorder(&reports)));
     for message in [
@@ -134,11 +136,12 @@ async fn malformed_and_expired_messages_make_a_job_and_a_conflict_makes_none() {
         delivery(r#"{"id": "a", "slot": 2}"#),
         delivery("malformed"),
         delivery(r#"{"id": "b"}"#).with_expires_at(Some(Timestamp::from_micros(1))),
+        delivery(r#"{"id": "late"}"#).with_sent_at(Some(Timestamp::from_micros(1_500_000_000_000_000))),
     ] {
         assert_eq!(broker.push(message).wait().await, Settlement::Settled);
     }
     let dead_letters = Operator::new(store.clone()).dead_letters(&Filter::default(), 10).await.unwrap();
-    assert_eq!(dead_letters.len(), 3);
+    assert_eq!(dead_letters.len(), 4);
 
     let mut failed = reports.wait(&store, 2).await;
     failed.sort_by_key(|failed| failed.reason.clone());

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::awaiting_jobs::AwaitingJobs;
 use super::id_seeds::IdSeeds;
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
@@ -41,6 +42,7 @@ pub(crate) struct OutboxMonitor {
     is_job_queue: bool,
     /// Set for the worker of a queue that handlers can fill. It waits for no job queue, because that could deadlock.
     ignores_job_queues: bool,
+    pub(crate) awaiting_jobs: AwaitingJobs,
     pub(super) seeds: IdSeeds,
     /// The undeclared queues that no worker or relay holds, each with the time when that was first seen. The time is
     /// `None` once the warning is logged.
@@ -64,8 +66,6 @@ struct DeclaredDestination {
     /// The limit of a job queue, which is known once a job has been sent to it. Until then, a full queue stops no handler,
     /// because a service offers its job queues also to the consumers that never use them.
     job_bound: OnceLock<Bound>,
-    /// Set while the queue's due jobs wait for this outbox's consumer, which their limit must then not stop.
-    awaits_consumer: AtomicBool,
     /// Wakes the destination's relay.
     relay: Arc<Notify>,
     /// When the queue was first seen without a holder. The age of its entries is not enough, because after a restart
@@ -142,7 +142,6 @@ impl OutboxMonitor {
                 queue,
                 level: Level::new(*bound)?,
                 job_bound: OnceLock::new(),
-                awaits_consumer: AtomicBool::new(false),
                 relay,
                 unheld_since: Mutex::default(),
                 is_unattended: AtomicBool::new(false),
@@ -160,6 +159,7 @@ impl OutboxMonitor {
             refresh_lock: tokio::sync::Mutex::default(),
             is_job_queue: false,
             ignores_job_queues: false,
+            awaiting_jobs: AwaitingJobs::default(),
             orphans: Mutex::default(),
             watched: Once::new(),
         })
@@ -183,23 +183,13 @@ impl OutboxMonitor {
         }
     }
 
-    /// Records whether the due jobs of `queue` wait for this outbox's consumer.
-    pub(crate) fn set_awaited_by(&self, queue: &QueueName, is_awaited: bool) {
-        if let Some(declared) = self.declared(queue) {
-            declared.awaits_consumer.store(is_awaited, Ordering::Relaxed);
-        }
-    }
-
     fn declared(&self, queue: &QueueName) -> Option<&DeclaredDestination> {
         self.destinations.iter().find(|declared| declared.queue == *queue)
     }
 
     fn ignores(&self, queue: &QueueName) -> bool {
-        let declared = self.declared(queue);
-        let has_jobs = declared.is_some_and(|declared| declared.job_bound.get().is_some());
-        let awaits_consumer =
-            declared.is_some_and(|declared| declared.awaits_consumer.load(Ordering::Relaxed));
-        awaits_consumer || (self.ignores_job_queues && (is_job_queue(queue) || has_jobs))
+        let has_jobs = || self.declared(queue).is_some_and(|declared| declared.job_bound.get().is_some());
+        self.ignores_job_queues && (is_job_queue(queue) || has_jobs())
     }
 
     /// A limit that the program has set for the destination takes precedence over that of a job queue.

@@ -126,8 +126,11 @@ impl Operator {
             Some(inspected) if !inspected.entry.can_run_now => return Ok(NOT_SCHEDULED),
             Some(Inspected { stored, waits_for_consumer: true, .. }) => {
                 self.audit_entry(actor, "run-now", &queue, &stored).await?;
-                self.release_job(&queue, &stored).await?;
-                return Ok(EntryChange::Applied);
+                return Ok(if self.release_job(&queue, &stored).await? {
+                    EntryChange::Applied
+                } else {
+                    HELD
+                });
             }
             Some(Inspected { stored, .. }) if stored.block.is_some() => {
                 return self.change_retry(&queue, &stored, RetryAction::RetryNow, actor).await;

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::StoredEntry;
 use crate::clock::{Timestamp, format_utc};
@@ -118,19 +119,45 @@ impl Operator {
         if !is_job_queue(queue) || !is_due || !held_job::must_pass(history) {
             return Ok(false);
         }
-        Ok(self.held_jobs().await?.iter().any(|hold| hold.queue == *queue))
+        let is_held = self.held_jobs().await?.iter().any(|hold| hold.queue == *queue);
+        Ok(is_held && (stored.block.is_some() || self.first_entry(queue, stored.order()).await?.is_none()))
     }
 
-    /// Lets a worker take the first job of a key without waiting for consumers.
+    /// Returns whether a due job has an earlier one of its key. No take may have reached either, and blocked that key.
+    async fn has_predecessor(&self, queue: &QueueName, stored: &StoredEntry) -> Result<bool, StoreError> {
+        let order = stored.order();
+        if stored.block.is_some() || order == xxh3_64(stored.listed.id.as_bytes()) {
+            return Ok(false);
+        }
+        let is_earlier = |other: &StoredEntry| {
+            other.delay.is_zero() && other.listed.number < stored.listed.number && other.order() == order
+        };
+        let mut cursor = None;
+        loop {
+            if self.read_entries(queue, &mut cursor, usize::MAX).await?.iter().any(is_earlier) {
+                return Ok(true);
+            }
+            if cursor.is_none() {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Lets a worker take a job without waiting for consumers. Returns `false` if it is not the first of its key.
     pub(super) async fn release_job(
         &self,
         queue: &QueueName,
         stored: &StoredEntry,
-    ) -> Result<(), StoreError> {
+    ) -> Result<bool, StoreError> {
+        if self.has_predecessor(queue, stored).await? {
+            return Ok(false);
+        }
         let history = held_job::released(&stored.listed.history);
         self.finish_entry(queue, stored, Verdict::Wait { delay: Duration::ZERO, history }).await?;
-        // A take would otherwise return only the other jobs, which are still held.
-        let Some(in_order) = self.in_order() else { return Ok(()) };
-        self.call(in_order.prioritize(queue, vec![stored.order()])).await
+        // A take might otherwise return only other jobs, which are still held.
+        if let Some(in_order) = self.in_order() {
+            self.call(in_order.prioritize(queue, vec![stored.order()])).await?;
+        }
+        Ok(true)
     }
 }

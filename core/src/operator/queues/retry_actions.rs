@@ -10,7 +10,6 @@ use super::blocked::BlockedScan;
 use super::{EntryChange, EntryState, Inspected, Kind, PLACEHOLDER, StoredEntry, user_queue};
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
-use crate::flow::outcome::retries::held_job;
 use crate::operator::{Actor, Decided, Operator, Result, join_calls};
 use crate::outcome::FailReason;
 use crate::queue_format::entry_id;
@@ -155,7 +154,7 @@ impl Operator {
         // No worker would claim the job, and so dead-letter it, while a consumer holds it back.
         if action == RetryAction::DeadLetter
             && decided == Decided::Done
-            && held_job::is_waiting(&stored.listed.history)
+            && self.waits_for_consumer(queue, stored).await?
         {
             self.release_job(queue, stored).await?;
         }

@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +17,7 @@ use super::passes::Pass;
 use super::sampler::Sampler;
 use crate::clock::timeout;
 use crate::error::StoreError;
-use crate::flow::outcome::retries::{held_job, placeholder};
+use crate::flow::outcome::retries::held_job;
 use crate::health::HealthCell;
 use crate::queue_format::DecodedEntry;
 use crate::store::no_queue_error;
@@ -26,22 +25,20 @@ use crate::store::queue::{History, QueueName, Taken, Verdict};
 use crate::store::system_tables::find;
 use crate::store::timed::TimedStore;
 
-/// A job that waits for a stored message is checked again after this fraction of its wait, within the limits below.
+/// A delayed job is checked again after this fraction of its wait, within the limits below.
 const CHECKS_PER_WAIT: u32 = 8;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long the worker waits for a pass before it takes again, which finds retries and released jobs.
 const MAX_PASS_WAIT: Duration = Duration::from_millis(500);
-const MAX_SNOOZED: usize = 10_000;
+/// The next take may estimate a later due time, by its latency. With this margin, one delay is usually enough.
+const LATENCY_MARGIN: Duration = Duration::from_millis(100);
 
 pub(crate) struct Gate {
     pub(super) store: TimedStore,
     pub(super) queue: QueueName,
     pub(super) samplers: Vec<Sampler>,
     pub(super) key_holds: KeyHolds,
-    /// When each snooze was first seen to have ended, by the entry's number and its count of snoozes. An entry's age
-    /// does not show that.
-    snoozed: Mutex<HashMap<(u64, u32), Duration>>,
     passed: Notify,
 }
 
@@ -57,7 +54,7 @@ pub(crate) enum Decision {
     Start,
     /// It waits for a source. So do all later jobs, so it keeps its position in the queue.
     HandBack,
-    /// It waits for a stored message, and must not delay the jobs of other keys meanwhile.
+    /// It waits for a stored message or after a snooze, and must not delay the jobs of other keys meanwhile.
     Delay(Verdict),
 }
 
@@ -70,26 +67,14 @@ struct Candidate<'a> {
     passes: Vec<Pass>,
 }
 
-/// The oldest stored message of a key, or of a whole queue.
-#[derive(Clone, Copy)]
-struct Oldest {
-    /// The earliest time at which it can have been stored.
-    stored_at: Duration,
-    is_dead_letter: bool,
-}
+/// The earliest time at which a message can have been stored.
+type StoredAt = Duration;
 
 impl Gate {
     pub(super) fn new(store: TimedStore, queue: QueueName, consumers: Vec<(String, Followed)>) -> Self {
         let sampler = |(name, consumer)| Sampler::new(name, consumer, store.clock.clone());
         let samplers = consumers.into_iter().map(sampler).collect();
-        Self {
-            store,
-            queue,
-            samplers,
-            key_holds: KeyHolds::default(),
-            snoozed: Mutex::default(),
-            passed: Notify::new(),
-        }
+        Self { store, queue, samplers, key_holds: KeyHolds::default(), passed: Notify::new() }
     }
 
     /// Samples the sources and reports the waits, until it is dropped.
@@ -116,8 +101,8 @@ impl Gate {
             let mut decision = Decision::Start;
             if held_job::must_pass(&job.history) {
                 match self.passes_for(job, now) {
-                    Some(passes) => candidates.push(Candidate { index, job, key: self.key(job), passes }),
-                    None => decision = Decision::HandBack,
+                    Ok(passes) => candidates.push(Candidate { index, job, key: self.key(job), passes }),
+                    Err(wait) => decision = wait,
                 }
             }
             decisions.push(decision);
@@ -140,28 +125,26 @@ impl Gate {
         Ok(decisions)
     }
 
-    /// Every consumer is asked, so that they are all sampled concurrently.
-    fn passes_for(&self, job: &Taken, now: Duration) -> Option<Vec<Pass>> {
-        let due_at = self.due_at(job, now);
-        let passes: Vec<_> = self.samplers.iter().map(|sampler| sampler.pass_for(due_at)).collect();
-        passes.into_iter().collect()
-    }
-
-    /// Returns a time by which `job` was due.
-    fn due_at(&self, job: &Taken, now: Duration) -> Duration {
-        let History { postponed, .. } = held_job::without_mark(&job.history);
-        if postponed == 0 {
-            return now.saturating_sub(job.age);
+    /// Returns the pass of each consumer that covers `job`, or else how the job waits for them.
+    fn passes_for(&self, job: &Taken, now: Duration) -> Result<Vec<Pass>, Decision> {
+        let due_for = job.age.saturating_sub(held_job::age_when_due(&job.history, job.age));
+        let due_at = now.saturating_sub(due_for);
+        let lagging: Vec<_> =
+            self.samplers.iter().filter(|sampler| sampler.pass_for(due_at).is_none()).collect();
+        let Some(first) = lagging.first() else {
+            return Ok(self.samplers.iter().filter_map(|sampler| sampler.pass_for(due_at)).collect());
+        };
+        if job.history == History::default() {
+            lagging.iter().for_each(|sampler| sampler.request_pass(due_at, Duration::ZERO));
+            return Err(Decision::HandBack);
         }
-        let mut snoozed = self.snoozed();
-        if snoozed.len() >= MAX_SNOOZED {
-            snoozed.clear();
-        }
-        *snoozed.entry((job.place.number, postponed)).or_insert(now)
-    }
-
-    fn snoozed(&self) -> MutexGuard<'_, HashMap<(u64, u32), Duration>> {
-        self.snoozed.lock().unwrap_or_else(PoisonError::into_inner)
+        // Takes return such a job among the retries, which it must not keep from their turn.
+        let delay = check_interval(first.backlog().map_or(Duration::ZERO, |backlog| backlog.waited));
+        // Its next checks may fall to other replicas.
+        lagging
+            .iter()
+            .for_each(|sampler| sampler.request_pass(due_at + LATENCY_MARGIN, delay * CHECKS_PER_WAIT));
+        Err(Decision::Delay(wait_for(job, first, delay)))
     }
 
     fn key(&self, job: &Taken) -> Option<Bytes> {
@@ -173,7 +156,7 @@ impl Gate {
         &self,
         sampler: &Sampler,
         candidates: &[Candidate<'_>],
-    ) -> Result<Vec<Option<Oldest>>, StoreError> {
+    ) -> Result<Vec<Option<StoredAt>>, StoreError> {
         let queue = &sampler.consumer.flow.queue;
         let sources = sampler.sources();
         let orders = |key: &Bytes| sampler.consumer.orders(&sources, key);
@@ -184,7 +167,7 @@ impl Gate {
         let oldest = |candidate: &Candidate<'_>| match &candidate.key {
             Some(key) => {
                 let found = orders(key).into_iter().filter_map(|order| by_order.get(&order).copied());
-                found.min_by_key(|oldest| oldest.stored_at)
+                found.min()
             }
             None => of_queue,
         };
@@ -195,7 +178,7 @@ impl Gate {
         &self,
         queue: &QueueName,
         mut orders: Vec<u64>,
-    ) -> Result<HashMap<u64, Oldest>, StoreError> {
+    ) -> Result<HashMap<u64, StoredAt>, StoreError> {
         let in_order = self.store.in_order().ok_or_else(no_queue_error)?;
         let mut found = HashMap::new();
         orders.sort_unstable();
@@ -206,18 +189,16 @@ impl Gate {
             let entries = self.store.call(in_order.first_entries(queue, orders.clone())).await?;
             for (order, first) in orders.drain(..entries.len().min(orders.len())).zip(entries) {
                 let Some(first) = first else { continue };
-                let stored_at = sent_at.saturating_sub(first.listed.age);
-                let is_dead_letter = placeholder::is_marked(&first.listed.history);
-                found.insert(order, Oldest { stored_at, is_dead_letter });
+                found.insert(order, sent_at.saturating_sub(first.listed.age));
             }
         }
         Ok(found)
     }
 
-    async fn oldest_of_queue(&self, queue: &QueueName) -> Result<Option<Oldest>, StoreError> {
+    async fn oldest_of_queue(&self, queue: &QueueName) -> Result<Option<StoredAt>, StoreError> {
         let sent_at = self.store.clock.monotonic();
         let age = find(&self.store.all_counts().await?, queue).and_then(|counts| counts.oldest);
-        Ok(age.map(|age| Oldest { stored_at: sent_at.saturating_sub(age), is_dead_letter: false }))
+        Ok(age.map(|age| sent_at.saturating_sub(age)))
     }
 
     /// Returns the verdict with which `candidate` waits for `oldest`, unless that message came after it.
@@ -226,23 +207,29 @@ impl Gate {
         candidate: &Candidate<'_>,
         consumer: usize,
         sampler: &Sampler,
-        oldest: Oldest,
+        oldest: StoredAt,
     ) -> Option<Verdict> {
         let pass = candidate.passes.get(consumer)?;
         let stored_by = match sampler.consumer.arrival {
             Arrival::Broker => pass.passed_at,
             Arrival::Store => pass.sampled_at,
         };
-        if oldest.stored_at > stored_by {
+        if oldest > stored_by {
             return None;
         }
         let now = self.store.clock.monotonic();
         let since = pass.passed_at;
-        let delay =
-            (now.saturating_sub(since) / CHECKS_PER_WAIT).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
-        let hold =
-            KeyHold { consumer, since, next_check_at: now + delay, is_dead_letter: oldest.is_dead_letter };
-        self.key_holds.insert(candidate.job.place.number, hold);
-        Some(Verdict::Wait { delay, history: held_job::waiting_for(&candidate.job.history, &sampler.name) })
+        let delay = check_interval(now.saturating_sub(since));
+        self.key_holds
+            .insert(candidate.job.place.number, KeyHold { consumer, since, next_check_at: now + delay });
+        Some(wait_for(candidate.job, sampler, delay))
     }
+}
+
+fn check_interval(waited: Duration) -> Duration {
+    (waited / CHECKS_PER_WAIT).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
+}
+
+fn wait_for(job: &Taken, consumer: &Sampler, delay: Duration) -> Verdict {
+    Verdict::Wait { delay, history: held_job::waiting_for(&job.history, job.age, &consumer.name) }
 }

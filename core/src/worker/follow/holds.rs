@@ -10,6 +10,7 @@ use super::sampler::Sampler;
 use crate::health::{HealthCell, IssueKind, IssueText};
 use crate::operator::Operator;
 use crate::operator::queues::held_jobs::{HELD_FOR, HeldJobs, HoldCause, REFRESH_INTERVAL};
+use crate::outbox::Awaited;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// A job that this worker has not seen for this long after its check was due has gone to another worker.
@@ -23,7 +24,6 @@ pub(super) struct KeyHold {
     pub(super) consumer: usize,
     pub(super) since: Duration,
     pub(super) next_check_at: Duration,
-    pub(super) is_dead_letter: bool,
 }
 
 /// The jobs that this worker has delayed, by their numbers.
@@ -90,9 +90,10 @@ pub(super) async fn report(gate: &Gate, health: &HealthCell) -> Infallible {
 
 /// A consumer usually sends the jobs that follow it. If their full queue stopped it, each would wait for the other.
 fn lift_bound(gate: &Gate, sampler: &Sampler, key_holds: &[KeyHold]) {
-    let is_awaited = sampler.backlog().is_some() || key_holds.iter().any(|hold| !hold.is_dead_letter);
+    let stored = (!key_holds.is_empty()).then_some(Awaited::StoredMessages);
+    let awaited = sampler.backlog().map(|_| Awaited::AllMessages).or(stored);
     if let Some(outbox) = &sampler.consumer.flow.outbox {
-        outbox.set_awaited_by(&gate.queue, is_awaited);
+        outbox.awaiting_jobs.set(&gate.queue, awaited);
     }
 }
 

@@ -44,7 +44,7 @@ struct State {
 #[derive(Clone, Copy)]
 struct Demand {
     latest_due_at: Duration,
-    seen_at: Duration,
+    ends_at: Duration,
 }
 
 /// Why jobs wait for a consumer's source.
@@ -67,16 +67,21 @@ impl Sampler {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the pass that covers a job that was due by `due_at`, or else asks for one.
+    /// Returns the pass that covers a job that was due by `due_at`.
     pub(super) fn pass_for(&self, due_at: Duration) -> Option<Pass> {
-        let mut state = self.state();
-        let pass = state.passes.covering(due_at);
-        if pass.is_none() {
-            let latest_due_at = state.demand.map_or(due_at, |demand| demand.latest_due_at.max(due_at));
-            state.demand = Some(Demand { latest_due_at, seen_at: self.clock.monotonic() });
-            self.demanded.notify_one();
+        self.state().passes.covering(due_at)
+    }
+
+    /// Asks for such a pass, for a job that this worker expects to see again within `unseen_for`.
+    pub(super) fn request_pass(&self, due_at: Duration, unseen_for: Duration) {
+        let mut demand =
+            Demand { latest_due_at: due_at, ends_at: self.clock.monotonic() + unseen_for + DEMAND_LIFETIME };
+        if let Some(earlier) = self.demand() {
+            demand.latest_due_at = demand.latest_due_at.max(earlier.latest_due_at);
+            demand.ends_at = demand.ends_at.max(earlier.ends_at);
         }
-        pass
+        self.state().demand = Some(demand);
+        self.demanded.notify_one();
     }
 
     pub(super) fn sources(&self) -> Vec<Arc<str>> {
@@ -92,7 +97,7 @@ impl Sampler {
     }
 
     fn demand(&self) -> Option<Demand> {
-        self.state().demand.filter(|demand| self.clock.monotonic() < demand.seen_at + DEMAND_LIFETIME)
+        self.state().demand.filter(|demand| self.clock.monotonic() < demand.ends_at)
     }
 
     fn needs_pass(&self) -> bool {

@@ -548,11 +548,11 @@ impl WebhookReceiverBuilder {
         Some((self.scope().ok().filter(|_| is_enforced)?, self.identify()))
     }
 
-    /// For `einmal-app`: returns whether accepted events can have ordering keys, which a format may provide too.
+    /// For `einmal-app`: returns whether the program has given accepted events an ordering key.
     #[doc(hidden)]
     #[must_use = "this only reads the settings"]
-    pub const fn __private_may_have_order(&self) -> bool {
-        !self.ordering_keys.is_empty() || self.format.is_some()
+    pub const fn __private_has_ordering_key(&self) -> bool {
+        !self.ordering_keys.is_empty()
     }
 
     fn identify(&self) -> Identify {

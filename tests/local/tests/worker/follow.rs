@@ -172,6 +172,28 @@ async fn job_waits_again_after_a_snooze_but_not_after_a_failure() {
 }
 
 #[tokio::test]
+async fn snoozed_jobs_wait_together_and_let_retries_run() {
+    let shop = Shop::new();
+    let mut payments = shop.start_payments();
+    let _timers = shop.start_timers(&payments);
+    let ids = Vec::from_iter((0..300).map(|number| format!("_{number}")));
+    ids.iter().for_each(|id| shop.fail(id, || Failure::snooze(10 * SECOND)));
+    shop.fail("b-timer", || Failure::retry_after(20 * SECOND));
+    shop.set_timers(&format!("{} b-timer", ids.join(" "))).await;
+    shop.wait(5 * SECOND).await;
+    shop.broker.publish("a-paid");
+    ids.iter().for_each(|id| shop.heal(id));
+    shop.heal("b-timer");
+    shop.wait(25 * SECOND).await;
+    assert_eq!(shop.done.lines(), ["b-timer"]);
+    // This message came after the end of every snooze.
+    shop.broker.publish("a-later");
+    shop.broker.deliver(&mut payments, 1);
+    shop.wait(10 * SECOND).await;
+    assert_eq!(shop.done.lines().len(), 302);
+}
+
+#[tokio::test]
 async fn operator_runs_or_dead_letters_a_held_job() {
     let shop = Shop::new();
     let mut payments = shop.start_payments();
@@ -185,19 +207,24 @@ async fn operator_runs_or_dead_letters_a_held_job() {
     shop.wait(5 * SECOND).await;
     shop.broker.publish("c-paid");
     shop.set_timers(&Vec::from_iter((0..300).map(|number| format!("_{number}"))).join(" ")).await;
+    shop.set_timers("d-first d-second").await;
     shop.wait(MINUTE).await;
 
+    let change = operator.run_entry_now("jobs:timers", "d-second", &actor()).await.unwrap();
+    assert!(matches!(change, EntryChange::Refused(_)), "{change:?}");
     for id in ["a-timer", "_299"] {
         assert!(operator.entry("jobs:timers", id).await.unwrap().unwrap().can_run_now);
         assert_eq!(operator.run_entry_now("jobs:timers", id, &actor()).await.unwrap(), EntryChange::Applied);
     }
-    assert_eq!(
-        operator.dead_letter_entry("jobs:timers", "b-timer", &actor()).await.unwrap(),
-        EntryChange::Applied
-    );
+    for id in ["b-timer", "_298"] {
+        assert_eq!(
+            operator.dead_letter_entry("jobs:timers", id, &actor()).await.unwrap(),
+            EntryChange::Applied
+        );
+    }
     shop.wait(3 * SECOND).await;
     assert_eq!(shop.done_sorted(), "_299 a-timer");
-    assert_eq!(operator.entry("jobs:timers", "b-timer").await.unwrap(), None);
+    assert_eq!(shop.timers.dead_letters(10).await.unwrap().len(), 2);
 }
 
 #[tokio::test]

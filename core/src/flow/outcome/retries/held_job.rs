@@ -2,15 +2,37 @@
 //!
 //! A worker removes a mark when it reads the entry, so the flow never sees one, and the wait counts as no attempt.
 
+use std::time::Duration;
+
 use crate::store::queue::History;
 
 /// Operators see these as the entry's error.
-const WAITING: &str = "the job waits for an earlier message in the store, of the consumer ";
+const WAITING: &str = "the job waits for earlier messages of the consumer ";
+const SNOOZED: &str = ", after a snooze that ended at an age of ";
 const RELEASED: &str = "an operator has let the job run without waiting for consumers";
 
-/// Returns `history` with the mark of a job that waits for a stored message of `consumer`.
-pub(crate) fn waiting_for(history: &History, consumer: &str) -> History {
-    with_mark(history, format!("{WAITING}{consumer}"))
+/// Returns the history of a job with this `age` that waits for `consumer`.
+pub(crate) fn waiting_for(history: &History, age: Duration, consumer: &str) -> History {
+    let mut mark = format!("{WAITING}{consumer:?}");
+    if is_snoozed(history) {
+        let millis = age_when_due(history, age).as_micros().div_ceil(1000);
+        mark = format!("{mark}{SNOOZED}{millis} ms");
+    }
+    with_mark(history, mark)
+}
+
+/// Returns an age by which a job that is due at this `age` had become due. An entry's age continues through a snooze,
+/// so the worker that first sees the job again records it in the mark.
+pub(crate) fn age_when_due(history: &History, age: Duration) -> Duration {
+    if !is_snoozed(history) {
+        return Duration::ZERO;
+    }
+    let recorded = || history.last_error.as_ref()?.rsplit_once(SNOOZED)?.1.strip_suffix(" ms")?.parse().ok();
+    recorded().map_or(age, Duration::from_millis)
+}
+
+fn is_snoozed(history: &History) -> bool {
+    without_mark(history).postponed > 0
 }
 
 /// Returns `history` with the mark of a job that need not wait.

@@ -20,6 +20,8 @@ use crate::common::outbox::{run_for, run_until};
 use crate::common::*;
 use crate::jobs::RunningJobWorker;
 
+type MakeFailure = fn() -> Failure;
+
 /// A log whose messages stay unread until a test delivers them.
 #[derive(Clone, Default)]
 pub(super) struct Broker {
@@ -93,7 +95,7 @@ pub(super) struct Shop {
     pub(super) timers: Jobs,
     /// The payments and the timers that have succeeded.
     pub(super) done: Journal,
-    failing: Arc<Mutex<Vec<(String, fn() -> Failure)>>>,
+    failing: Arc<Mutex<Vec<(String, MakeFailure)>>>,
 }
 
 impl Shop {
@@ -116,7 +118,7 @@ impl Shop {
         }
     }
 
-    pub(super) fn fail(&self, id: &str, failure: fn() -> Failure) {
+    pub(super) fn fail(&self, id: &str, failure: MakeFailure) {
         self.failing.lock().unwrap().push((id.to_owned(), failure));
     }
 
