@@ -137,11 +137,14 @@ async fn malformed_and_expired_messages_make_a_job_and_conflicts_and_late_ones_m
         delivery("malformed"),
         delivery(r#"{"id": "b"}"#).with_expires_at(Some(Timestamp::from_micros(1))),
         delivery(r#"{"id": "late"}"#).with_sent_at(Some(Timestamp::from_micros(1_500_000_000_000_000))),
+        delivery(r#"{"id": "late and expired"}"#)
+            .with_sent_at(Some(Timestamp::from_micros(1_500_000_000_000_000)))
+            .with_expires_at(Some(Timestamp::from_micros(1_500_000_001_000_000))),
     ] {
         assert_eq!(broker.push(message).wait().await, Settlement::Settled);
     }
     let dead_letters = Operator::new(store.clone()).dead_letters(&Filter::default(), 10).await.unwrap();
-    assert_eq!(dead_letters.len(), 4);
+    assert_eq!(dead_letters.len(), 5);
 
     let mut failed = reports.wait(&store, 2).await;
     failed.sort_by_key(|failed| failed.reason.clone());
@@ -172,15 +175,18 @@ async fn job_of_a_split_message_has_only_its_own_event() {
 async fn job_precedes_its_dead_letter_and_a_second_publication_is_a_duplicate() {
     let (store, reports, dlq) = (MemoryStore::default(), Reports::default(), MemoryDeadLetters::default());
     let (work, hook) = (jobs_with(&store, &["a"]).await, queue(&store, "failed"));
-    dlq.fail_next(1);
+    dlq.fail_next(1000);
     let destination = JobLetters::To(Arc::new(dlq.clone()));
     let consumer = Consumer::jobs(&work).configure(|builder| builder.dead_letters(Some(destination)));
     let running = Running::start(
         Service::builder(store.clone()).consume(consumer.on_dead_letter(&hook), Plain(reject)),
     );
+    until_async("the job", TIMEOUT, async || !waiting_sizes(&store).await.is_empty()).await;
+    assert!(dlq.published().is_empty());
+    dlq.fail_next(0);
     until("the dead letter", || dlq.published().len() == 1).await;
     running.stop().await.unwrap();
-    assert_eq!(waiting_sizes(&store).await.len(), 2, "the failed publication was preceded by a job too");
+    assert_eq!(waiting_sizes(&store).await.len(), 1);
 
     let running = Running::start(Service::builder(store.clone()).consume(&hook, recorder(&reports)));
     reports.wait(&store, 1).await;
@@ -269,6 +275,24 @@ async fn redrive_skips_a_dead_letter_with_a_job_unless_it_includes_it() {
         until_async("the end of the redrive", TIMEOUT, has_ended).await;
         // A redriven message that fails again is a new dead letter, with a job of its own.
         reports.wait(&store, 1 + runs as usize).await;
+    }
+    running.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn redrive_skips_the_duplicate_of_a_sent_job_that_has_made_a_job() {
+    let (store, reports) = (MemoryStore::default(), Reports::default());
+    let (imports, hook) = (queue(&store, "imports"), queue(&store, "failed"));
+    let entry = || imports.entry(Job::new("a", "")).unwrap();
+    store.queue().unwrap().push(vec![entry(), entry()]).await.unwrap();
+    let service = Service::builder(store.clone())
+        .consume(Consumer::jobs(&imports).on_dead_letter(&hook), Plain(reject));
+    let running = Running::start(service.consume(&hook, recorder(&reports)));
+    wait_for_dead_letters(&imports, 2).await;
+    reports.wait(&store, 1).await;
+    let operator = Operator::new(store.clone());
+    for dead_letter in operator.dead_letters(&Filter::default(), 10).await.unwrap() {
+        assert_eq!(operator.redrivability(&dead_letter).await.unwrap(), Redrivability::Hooked);
     }
     running.stop().await.unwrap();
 }

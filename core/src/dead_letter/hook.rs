@@ -24,6 +24,9 @@ pub(crate) const PAYLOAD_OMITTED: &str = "einmal-hook-payload-omitted";
 /// another message to which it is forwarded.
 pub(crate) const MARK: &str = "einmal-hooked";
 
+/// The error of a queued duplicate of a failed message. Its entry is dead-lettered as it is, so it can't get the header.
+pub(crate) const DUPLICATE: &str = "its ID has failed before, and has made a job for `on_dead_letter`";
+
 /// Returns the text of the header `name`.
 pub(crate) fn text<'a>(job: &'a Delivery, name: &'a str) -> Option<&'a str> {
     header_text(job, name)
@@ -44,9 +47,10 @@ pub(crate) fn mark(dead_letter: &mut DeadLetter) {
     dead_letter.delivery = unmarked.with_headers(headers);
 }
 
-/// Returns whether the hook has got a job for the dead letter `id`, whose message is `delivery`.
-pub(crate) fn is_marked(delivery: &Delivery, id: &str) -> bool {
-    text(delivery, MARK) == Some(id)
+/// Returns whether the hook has got a job for the dead letter `id`, which has this message and this error.
+pub(crate) fn is_marked(delivery: &Delivery, id: Option<&str>, error: Option<&str>) -> bool {
+    id.is_some_and(|id| text(delivery, MARK) == Some(id))
+        || error.is_some_and(|error| error.contains(DUPLICATE))
 }
 
 /// Removes the mark, which would change a fingerprint that the user computes from all headers.

@@ -313,10 +313,13 @@ fn is_first_claim(claim: &Claim) -> bool {
 
 /// Applies backpressure: nothing is claimed while the outbox, or the backlog of unstored outcomes, is full.
 async fn check_capacity(flow: &Flow, mode: Mode, subjects: &[Subject<'_>]) -> Result<(), StoreError> {
-    let are_stored = || subjects.iter().all(|subject| subject.queued().is_some());
+    let stored_at = || {
+        let age = subjects.iter().filter_map(|subject| subject.queued()).map(|entry| entry.age()).max()?;
+        Some(flow.clock.monotonic().saturating_sub(age))
+    };
     if let Some(outbox) = &flow.outbox
         && let Err(error) = Box::pin(outbox.check_capacity()).await
-        && !(error.is_job_limit() && outbox.awaiting_jobs.wait_for(are_stored()))
+        && !(error.is_job_limit() && outbox.awaiting_jobs.wait_for(stored_at()))
         // A single duplicate still gets its stored outcome, because a caller may be waiting for it.
         && !(mode.is_enforced() && Box::pin(is_single_duplicate(flow, subjects)).await)
     {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::dead_letter::{DeadLetter, hook};
 use crate::message::delivery::{Delivery, Header, Position};
+use crate::message::format::EVENT_HEADER;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::steps::{StepState, StoredStep};
 
@@ -65,7 +66,8 @@ impl FailedMessage {
         let key = dead_letter.key.as_ref();
         let original = &dead_letter.delivery;
         // The hook has no format, and the other events of the message may have succeeded.
-        let payload = original.data().cloned();
+        let part = original.part().filter(|_| !original.is_decoded());
+        let payload = part.map(|part| &part.data).or(original.data()).cloned();
         // The new delivery has no expiry time, which would dead-letter the job of an expired message.
         let message = Delivery::new(original.position().clone(), payload)
             .with_key(original.key().cloned())
@@ -76,7 +78,7 @@ impl FailedMessage {
             reason: dead_letter.reason.code().to_owned(),
             error: dead_letter.error_message(),
             message,
-            is_payload_omitted: false,
+            is_payload_omitted: original.header(hook::PAYLOAD_OMITTED).next().is_some(),
             finished_steps: Vec::new(),
             failed_steps: Vec::new(),
             started_steps: Vec::new(),
@@ -158,10 +160,12 @@ pub fn read_failed_message(job: &Delivery) -> Option<FailedMessage> {
     })
 }
 
-/// Returns the headers without those of a hook, so that a message can't forge the description of its failure.
+/// Returns the headers without those of a hook, so that a message can't forge the description of its failure. The
+/// header that selects an event is left out too, because a worker would demand a format for it.
 fn own_headers(delivery: &Delivery) -> Vec<Header> {
     let mut headers = delivery.headers().to_vec();
-    headers.retain(|(name, _)| !name.to_ascii_lowercase().starts_with(hook::PREFIX));
+    headers
+        .retain(|(name, _)| !name.to_ascii_lowercase().starts_with(hook::PREFIX) && &**name != EVENT_HEADER);
     headers
 }
 

@@ -13,10 +13,11 @@ use async_trait::async_trait;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{FailedMessage, Job, JobError, JobIntake, Jobs};
-use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetters};
+use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetters, hook};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::flow::outcome::hook::{DeadLetterHook, notify};
-use crate::message::id::Scope;
+use crate::message::id::{DedupKey, Scope};
+use crate::queue_format::sent_entry_id;
 use crate::store::local::TrackedStore;
 use crate::store::queue::{Entry, QueueName};
 use crate::store::system_tables::encoding_error;
@@ -88,8 +89,8 @@ impl DeadLetterHook for Jobs {
         let store = &self.shared.store;
         let id = job_id(dead_letter, scope);
         let key = self.key(&id).map_err(|_| encoding_error())?;
-        // While its destination is unavailable, a dead letter is published many times. This read only saves copies.
-        if let Ok(Some(_)) = store.call(store.get(&key)).await {
+        // While its destination is unavailable, a dead letter is published many times. These reads only save copies.
+        if let Ok(true) = self.has_job(&key).await {
             return Ok(());
         }
         let steps = match &dead_letter.key {
@@ -111,6 +112,17 @@ impl DeadLetterHook for Jobs {
 }
 
 impl Jobs {
+    async fn has_job(&self, key: &DedupKey) -> Result<bool, StoreError> {
+        let store = &self.shared.store;
+        if let Some(in_order) = store.in_order() {
+            let waiting = in_order.__private_next_with_id(&self.shared.queue, sent_entry_id(key), 0);
+            if store.call(waiting).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(store.call(store.get(key)).await?.is_some())
+    }
+
     /// Returns `false` if the job is too large for the queue, or the store has no space for it.
     async fn push_if_it_fits(&self, id: &str, failed: &FailedMessage) -> Result<bool, StoreError> {
         let store = &self.shared.store;
@@ -141,5 +153,7 @@ fn job_id(dead_letter: &DeadLetter, scope: &Scope) -> String {
     if let Some(record_key) = dead_letter.delivery.key() {
         distinction.extend_from_slice(record_key);
     }
+    let omitted_payload = hook::text(&dead_letter.delivery, hook::PAYLOAD_OMITTED);
+    distinction.extend_from_slice(omitted_payload.unwrap_or_default().as_bytes());
     format!("{}-{:016x}", dead_letter.id, xxh3_64(&distinction))
 }

@@ -2,10 +2,12 @@
 
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::decode::TOO_LARGE_FOR_STORE;
 use super::{Enqueued, Job, JobDecoder, JobError, JobLetters, JobWorker, Jobs, Write};
 use crate::cancellation::Stop;
+use crate::dead_letter::hook;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::flow::claim::NoLease;
 use crate::flow::claim::conflicts::matching_fingerprint;
@@ -281,7 +283,14 @@ impl JobIntake {
             "its {} bytes are too large for the store, so its payload was discarded: raise `max_bytes`",
             delivery.size()
         );
-        let message = Message::new(delivery.clone().with_payload(Some(bytes::Bytes::new())));
+        let mut headers = delivery.headers().to_vec();
+        if self.flow().dead_letter_hook.is_some() {
+            // The hash gives each of these messages its own job.
+            let hash = xxh3_64(delivery.payload().map(AsRef::as_ref).unwrap_or_default());
+            headers.push((hook::PAYLOAD_OMITTED.into(), Some(format!("{hash:016x}").into())));
+        }
+        let message =
+            Message::new(delivery.clone().with_payload(Some(bytes::Bytes::new())).with_headers(headers));
         self.dead_letter(flow::reject(self.flow(), &message, &problem)).await
     }
 

@@ -102,7 +102,13 @@ pub async fn remove_old_doubts(
                 if !options.include_expired && dead_letter.delivery.as_ref().is_some_and(is_expired) {
                     continue;
                 }
-                let is_hooked = |delivery| crate::dead_letter::hook::is_marked(delivery, &dead_letter.id);
+                let is_hooked = |delivery| {
+                    crate::dead_letter::hook::is_marked(
+                        delivery,
+                        Some(&dead_letter.id),
+                        dead_letter.error.as_deref(),
+                    )
+                };
                 if !options.include_hooked && dead_letter.delivery.as_ref().is_some_and(is_hooked) {
                     continue;
                 }

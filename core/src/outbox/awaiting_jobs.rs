@@ -3,13 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use crate::store::queue::QueueName;
 
 /// Which messages of the consumer the jobs wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Awaited {
-    StoredMessages,
+    /// Those that were in the store at this monotonic time.
+    StoredBy(Duration),
     AllMessages,
 }
 
@@ -28,8 +30,11 @@ impl AwaitingJobs {
         };
     }
 
-    /// Returns whether jobs may be waiting for messages that come from the store, or else from the broker.
-    pub(crate) fn wait_for(&self, are_stored: bool) -> bool {
-        self.lock().values().any(|awaited| are_stored || *awaited == Awaited::AllMessages)
+    /// Returns whether jobs may be waiting for a message that was stored at this time, or else is at its broker.
+    pub(crate) fn wait_for(&self, stored_at: Option<Duration>) -> bool {
+        self.lock().values().any(|awaited| match awaited {
+            Awaited::StoredBy(time) => stored_at.is_some_and(|stored_at| stored_at <= *time),
+            Awaited::AllMessages => true,
+        })
     }
 }

@@ -113,7 +113,10 @@ pub(in crate::flow) async fn attempt(
     if starter.holds_back(flow, lease) {
         return Err(AttemptError::HeldBack);
     }
-    if expiry::must_dead_letter(flow, lease, delivery) {
+    // A late message may have completed before, which the reason `expired` would hide.
+    if expiry::must_dead_letter(flow, lease, delivery)
+        && late_messages::late_action(flow, lease, delivery) != Some(OnLate::DeadLetter)
+    {
         lease.permit = None;
         return Err(expiry::failure());
     }

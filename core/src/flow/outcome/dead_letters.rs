@@ -185,7 +185,13 @@ pub(in crate::flow) async fn publish_failed_operation(
             () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
         }
     }
-    lease.holds_key = flow.dead_letter_holds_key() && flow.has_own_key(delivery) && reason.may_hold_key();
+    // The job of a hook has the key of its message, but no order.
+    let is_unordered_job =
+        lease.held.queued.as_ref().is_some_and(|entry| entry.kind == EntryKind::Job && !entry.can_hold_key);
+    lease.holds_key = flow.dead_letter_holds_key()
+        && flow.has_own_key(delivery)
+        && reason.may_hold_key()
+        && !is_unordered_job;
     // The confirmation must reach the store even if this write fails. Otherwise, during a store outage, the
     // dead letter would be published again each time the lease expires.
     lease.unstored_transition = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));

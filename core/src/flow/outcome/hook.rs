@@ -47,8 +47,8 @@ pub(crate) async fn notify(
     scope: &Scope,
 ) -> Result<(), DeadLetterError> {
     let is_operation = match &dead_letter.reason {
-        // The ID belongs to another message, which may have completed.
-        DeadLetterReason::Conflict => return Ok(()),
+        // The ID's record may be that of a completed message.
+        DeadLetterReason::Conflict | DeadLetterReason::Undecodable => return Ok(()),
         // Its ID has expired, so it may be a duplicate of a completed message too.
         DeadLetterReason::Failed(reason) if *reason == FailReason::late() => return Ok(()),
         DeadLetterReason::Failed(reason) if reason.is_by_operator() => return Ok(()),

@@ -192,7 +192,11 @@ impl Candidate {
         let Some(own) = stored.key() else { return Ok(None) };
         let as_id = options.as_id.clone();
         let include_expired = options.include_expired;
-        let is_hooked = stored.metadata.id.as_deref().is_some_and(|id| hook::is_marked(&stored.delivery, id));
+        let is_hooked = hook::is_marked(
+            &stored.delivery,
+            stored.metadata.id.as_deref(),
+            row.history.last_error.as_deref(),
+        );
         stored.delivery = hook::without_mark(stored.delivery);
         // If it is identified by its delivery, a redrive that was interrupted must find the same ID again.
         let name = format!("{} {}", row.number, stored.id().unwrap_or_default());

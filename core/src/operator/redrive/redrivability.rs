@@ -145,7 +145,8 @@ impl Operator {
     pub async fn redrivability(&self, dead_letter: &DeadLetterInfo) -> Result<Redrivability> {
         let record = self.records(dead_letter.key.iter().collect()).await?.pop().flatten();
         let is_expired = |delivery| has_expired(delivery, dead_letter.error.as_deref(), self.now());
-        let is_hooked = |delivery| hook::is_marked(delivery, &dead_letter.id);
+        let is_hooked =
+            |delivery| hook::is_marked(delivery, Some(&dead_letter.id), dead_letter.error.as_deref());
         Ok(match Redrivability::new(dead_letter, record.as_ref()) {
             Redrivability::Ready if dead_letter.delivery.as_ref().is_some_and(is_hooked) => {
                 Redrivability::Hooked

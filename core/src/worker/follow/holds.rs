@@ -90,7 +90,7 @@ pub(super) async fn report(gate: &Gate, health: &HealthCell) -> Infallible {
 
 /// A consumer usually sends the jobs that follow it. If their full queue stopped it, each would wait for the other.
 fn lift_bound(gate: &Gate, sampler: &Sampler, key_holds: &[KeyHold]) {
-    let stored = (!key_holds.is_empty()).then_some(Awaited::StoredMessages);
+    let stored = key_holds.iter().map(|hold| hold.since).max().map(Awaited::StoredBy);
     let awaited = sampler.backlog().map(|_| Awaited::AllMessages).or(stored);
     if let Some(outbox) = &sampler.consumer.flow.outbox {
         outbox.awaiting_jobs.set(&gate.queue, awaited);

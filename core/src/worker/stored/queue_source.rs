@@ -70,6 +70,7 @@ struct InFlightEntries {
     schedule: Arc<Schedule>,
     verdicts: Mutex<Verdicts>,
     dead_letters: DeadLetterIds,
+    has_dead_letter_hook: bool,
     /// When an entry last could not be removed or deferred, and why.
     finish_error: Mutex<Option<(Duration, StoreError)>>,
 }
@@ -141,6 +142,7 @@ impl<'a> QueueSource<'a> {
             schedule,
             verdicts: Default::default(),
             dead_letters: Default::default(),
+            has_dead_letter_hook: flow.dead_letter_hook.is_some(),
             finish_error: Default::default(),
         });
         let scope = &flow.identifier.scope;

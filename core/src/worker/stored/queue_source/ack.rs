@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::share::Permit;
 use super::{InFlightEntries, RETRY_AFTER};
 use crate::clock::timeout;
-use crate::dead_letter::DeadLetterReason;
+use crate::dead_letter::{DeadLetterReason, hook};
 use crate::flow::disposition::{Later, Settled};
 use crate::flow::outcome::retries::placeholder;
 use crate::outcome::FailReason;
@@ -97,6 +97,9 @@ impl Ack for QueueAck {
                 let id = self.entry.id;
                 let reason = failed.reason.code();
                 tracing::error!(queue, %id, reason, "the message's ID has failed before, so it becomes a dead letter");
+                if self.in_flight.has_dead_letter_hook && !failed.reason.is_by_operator() {
+                    self.entry.history().last_error = Some(hook::DUPLICATE.to_owned());
+                }
                 self.dead_letter(reason);
             }
             _ => self.settle(),
