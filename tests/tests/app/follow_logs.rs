@@ -1,6 +1,6 @@
 //! A job queue that follows a consumer of Kafka or NATS.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use einmal_app::nats::async_nats::{self, jetstream};
 use einmal_app::{Consumer, Job, Jobs, Kafka, KafkaTopics, Nats, Service, Source, State, handler};
 use einmal_services::nats;
 use einmal_tests::kafka::{Topic, WAIT_TIMEOUT, send};
+use einmal_tests::log_broker::id_of;
 use rdkafka::producer::{DefaultProducerContext, Producer, ThreadedProducer};
 use tokio::sync::watch;
 
@@ -87,6 +88,11 @@ impl Shop {
     }
 }
 
+/// Returns the number of payments in the first `records`, some of which are duplicates.
+fn distinct(records: usize) -> usize {
+    (0..records).map(id_of).collect::<HashSet<_>>().len()
+}
+
 fn subscribe(topic: &Topic) -> Consumer<KafkaTopics> {
     Kafka::from(topic.member()).topic(&topic.name)
 }
@@ -101,7 +107,7 @@ async fn timer_waits_for_the_kafka_partition_of_another_replica() {
     loop {
         topic.produce(sent..sent + 2).unwrap();
         sent += 2;
-        until("the payments", || shop.ledger.payments.lock().unwrap().len() == sent).await;
+        until("the payments", || shop.ledger.payments.lock().unwrap().len() == distinct(sent)).await;
         let replicas = Vec::from_iter(shop.ledger.payments.lock().unwrap().values().copied());
         if replicas.contains(&0) && replicas.contains(&1) {
             break;
@@ -113,7 +119,7 @@ async fn timer_waits_for_the_kafka_partition_of_another_replica() {
     topic.produce(sent..sent + 20).unwrap();
     shop.start_timer_that_must_wait("timer").await;
     shop.ledger.blocked.send_replace(None);
-    assert_eq!(shop.payments_seen_by("timer").await, sent + 20);
+    assert_eq!(shop.payments_seen_by("timer").await, distinct(sent + 20));
     first.stop().await.unwrap();
     second.stop().await.unwrap();
 }
@@ -144,7 +150,7 @@ async fn timer_waits_for_an_open_kafka_transaction_but_not_for_markers_or_aborte
     begin(0, 3..6);
     shop.start_timer_that_must_wait("during a transaction").await;
     producer.commit_transaction(WAIT_TIMEOUT).unwrap();
-    assert_eq!(shop.payments_seen_by("during a transaction").await, 6);
+    assert_eq!(shop.payments_seen_by("during a transaction").await, distinct(6));
     running.stop().await.unwrap();
 }
 

@@ -34,7 +34,7 @@ const ROWS: [(&str, &str); 4] = [
     (
         "sled fjall postgres redis kafka kafka-zstd amqp mqtt http api api-client webhook webhook-keys ops admin \
          metrics-0_25 opentelemetry testkit",
-        "axum/http1 axum/json axum/original-uri axum/tokio hyper-util/client hyper-util/client-legacy \
+        "axum/form axum/http1 axum/json axum/original-uri axum/tokio hyper-util/client hyper-util/client-legacy \
          hyper-util/client-proxy hyper-util/default hyper-util/http1 hyper-util/server hyper-util/service \
          hyper-util/tokio hyper/client hyper/default hyper/http1 hyper/server lapin/tokio rdkafka/libz \
          rdkafka/tokio rdkafka/zstd redis/aio redis/bytes redis/script redis/tokio-comp serde/alloc \

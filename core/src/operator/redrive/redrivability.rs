@@ -6,6 +6,7 @@ use super::candidate::{RedriveDecision, decide_operation, has_expired};
 use crate::claim::{Phase, Record};
 use crate::dead_letter::{hook, operation_id};
 use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection};
+use crate::queue_format::{entry_id, sent_entry_id};
 
 /// Whether a redrive would run a dead letter now.
 ///
@@ -96,8 +97,8 @@ impl Redrivability {
             (DeadLetterKind::Unreadable, _) => Self::Unreadable,
             (DeadLetterKind::Operation, Some((key, record))) => {
                 // A dead letter of an unknown generation is listed under the ID of its queue entry.
-                let id =
-                    Some(&*dead_letter.id).filter(|id| *id != crate::queue_format::entry_id(key).to_string());
+                let entry_ids = [entry_id(key).to_string(), sent_entry_id(key).to_string()];
+                let id = Some(&*dead_letter.id).filter(|_| !entry_ids.contains(&dead_letter.id));
                 match decide_operation(key, id, record) {
                     RedriveDecision::Run(_) => Self::Ready,
                     RedriveDecision::AlreadyCompleted if is_known_to_match(dead_letter, record) => {

@@ -116,8 +116,8 @@ fn long_wait(gate: &Gate, operator: &Operator, sampler: &Sampler, key_holds: &[K
 
 fn describe(waits: &[LongWait]) -> Option<IssueText> {
     let texts = waits.iter().map(|LongWait { row, error }| {
-        let detail = error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-        IssueText::from(row.to_string()).then_detail(detail)
+        let cause = error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        IssueText::from(row.to_string()).then(cause)
     });
     texts.reduce(|all, text| all.then("; ").then(text))
 }

@@ -1,5 +1,6 @@
 //! Job queues that follow a RabbitMQ consumer.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -74,6 +75,12 @@ fn service(store: Store, shop: &Arc<Shop>, payments: Consumer<RabbitMqQueue>, jo
     )
 }
 
+async fn publish(queue: &Queue, numbers: Range<usize>) {
+    for number in numbers {
+        queue.send(b"{}".to_vec(), properties(&number.to_string())).await.unwrap();
+    }
+}
+
 async fn enqueue(store: &Store, id: &str) {
     let timers = Jobs::builder(store.clone(), "timers").build().unwrap();
     timers.enqueue(Job::new(id, "1")).await.unwrap();
@@ -90,7 +97,7 @@ async fn embedded_store() -> (Store, TempDir) {
 async fn job_on_a_standby_waits_for_the_backlog_of_the_reader() {
     let Some(queue) = Queue::for_test("followed", Queues::quorum()).await.unwrap() else { return };
     let Some(database) = Database::start().await else { return };
-    queue.publish(0..BACKLOG).await.unwrap();
+    publish(&queue, 0..BACKLOG).await;
     let shop = Shop::new(queue, false);
     let start = |jobs: &'static str| {
         let shop = Arc::clone(&shop);
@@ -109,7 +116,7 @@ async fn job_on_a_standby_waits_for_the_backlog_of_the_reader() {
 
     // The standby takes over, and no longer needs another replica's response.
     reader.stop().await;
-    shop.queue.publish(BACKLOG..BACKLOG + 10).await.unwrap();
+    publish(&shop.queue, BACKLOG..BACKLOG + 10).await;
     enqueue(&store, "after the takeover").await;
     assert_eq!(shop.seen_by_job(1).await, BACKLOG + 10);
     standby.stop().await;
@@ -120,7 +127,7 @@ async fn job_on_a_standby_waits_for_the_backlog_of_the_reader() {
 async fn job_waits_only_for_the_earlier_messages_of_a_queue_that_never_empties() {
     let run = async |kind: Queues| {
         let Some(queue) = Queue::for_test("followed", kind).await.unwrap() else { return };
-        queue.publish(0..BACKLOG).await.unwrap();
+        publish(&queue, 0..BACKLOG).await;
         let shop = Shop::new(queue, true);
         let (store, _folder) = embedded_store().await;
         enqueue(&store, "timer").await;
