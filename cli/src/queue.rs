@@ -6,7 +6,9 @@ mod retries;
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
-use einmal::__private::{ONLY_COPY_WARNING, describe_held_jobs, is_destination, is_only_copy};
+use einmal::__private::{
+    ONLY_COPY_WARNING, describe_held_jobs, is_destination, is_only_copy, warning_to_run_now,
+};
 use einmal::operator::{EntryChange, EntryState, QueueEntry, RetryAction, error_heading};
 use serde_json::json;
 
@@ -370,7 +372,7 @@ async fn change(
     Ok(exit)
 }
 
-const fn effect(entry: &QueueEntry, action: Action, is_for_destination: bool) -> &'static str {
+fn effect(entry: &QueueEntry, action: Action, is_for_destination: bool) -> &'static str {
     const OUTGOING: &str = "It becomes a dead letter, which you can redrive. The messages behind it then leave before \
          it. A delivery in flight may still arrive.";
     match (action, entry.state) {
@@ -382,10 +384,7 @@ const fn effect(entry: &QueueEntry, action: Action, is_for_destination: bool) ->
         (Action::RunNow, _) if entry.held_by.is_some() => {
             "It can't run before the earlier messages of its key."
         }
-        (Action::RunNow, EntryState::Waiting) if entry.can_run_now && !is_for_destination => {
-            "It runs without waiting for the earlier messages of the consumers that its queue follows."
-        }
-        (Action::RunNow, _) => "It skips the rest of its delay.",
+        (Action::RunNow, _) => warning_to_run_now(entry).unwrap_or("It skips the rest of its delay."),
         (Action::Cancel, EntryState::Running) if entry.key.is_some() => {
             "Its handler is asked to stop, and may still complete the job."
         }

@@ -190,7 +190,7 @@ pub mod __private {
     };
     pub use crate::operator::keys::is_cancelled;
     pub use crate::operator::queues::content::reveal_entry;
-    pub use crate::operator::queues::held_jobs::describe_held_jobs;
+    pub use crate::operator::queues::held_jobs::{describe_held_jobs, warning_to_run_now};
     pub use crate::operator::queues::holders::{describe_holders, sample_holders};
     pub use crate::operator::queues::locate::{WaitingMessages, entry_of, find_waiting};
     pub use crate::operator::queues::release::{count_held_keys, release_held};

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use einmal::__private::{ONLY_COPY_WARNING, is_destination, is_only_copy};
+use einmal::__private::{ONLY_COPY_WARNING, is_destination, is_only_copy, warning_to_run_now};
 use einmal::operator::{EntryChange, QueueEntry, RetryAction, error_heading};
 use maud::{Markup, html};
 
@@ -48,7 +48,7 @@ pub(crate) async fn confirm_run_now(context: RequestContext) -> PageResult {
         None => "Send this message now",
     };
     let effect = html! {
-        p { "The rest of its delay is skipped." }
+        p { (warning_to_run_now(&entry).unwrap_or("The rest of its delay is skipped.")) }
         @if is_for_destination(&context).await? { p { (RELAY_PAUSE) } }
     };
     Ok(confirmation(&context, &entry, "run-now", title, &effect))

@@ -128,6 +128,9 @@ pub(super) async fn change(
             if action == RetryAction::RetryNow { "due now" } else { "being dead-lettered" }
         );
         explain_wait(store, &queue).await?;
+        if action == RetryAction::RetryNow {
+            super::explain_held_jobs(store, Some(&queue)).await?;
+        }
     }
     if is_refused {
         errln!("Nothing was changed: {}.", one_at_a_time(&queue));

@@ -9,6 +9,8 @@ mod endpoints;
 #[cfg(feature = "serve")]
 mod erasure;
 mod expiry;
+#[cfg(feature = "serve")]
+mod held_jobs;
 mod missing_ids;
 mod output;
 mod reruns;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::StoredEntry;
+use super::{EntryState, QueueEntry, StoredEntry};
 use crate::clock::{Timestamp, format_utc};
 use crate::error::StoreError;
 use crate::flow::outcome::retries::held_job;
@@ -20,6 +20,8 @@ pub(crate) const HELD_FOR: Duration = Duration::from_secs(10);
 pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 /// The worker of an older report is gone.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(45);
+/// How long a worker may take from reading a job to delaying it.
+const CHECK_TIME: Duration = Duration::from_millis(300);
 
 const REPORTS: Table<Report> = Table::new("held-jobs");
 
@@ -37,6 +39,8 @@ pub(crate) struct HeldJobs {
     pub(crate) consumer: String,
     pub(crate) cause: HoldCause,
     pub(crate) since: Timestamp,
+    /// Why the source can't be checked.
+    pub(crate) error: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,9 +53,11 @@ pub(crate) enum HoldCause {
 
 impl fmt::Display for HeldJobs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { queue, consumer, cause, since } = self;
+        let Self { queue, consumer, cause, since, error } = self;
         let cause = match cause {
-            HoldCause::Backlog => "it has not finished the messages that came before them",
+            HoldCause::Backlog => {
+                "it has not finished the messages that came before them, or can't read them now"
+            }
             HoldCause::Unreadable => "its source can't be checked",
             HoldCause::StoredMessage => {
                 "it has an earlier retry or dead letter in the store, which `einmal queue retries` lists"
@@ -61,8 +67,20 @@ impl fmt::Display for HeldJobs {
         write!(
             f,
             "due jobs of {queue} have waited for the consumer {consumer:?} since {since}, because {cause}"
-        )
+        )?;
+        error.iter().try_for_each(|error| write!(f, ": {error}"))
     }
+}
+
+/// Returns a warning for the confirmation, if running `entry` now would end its wait for a consumer.
+#[must_use]
+pub fn warning_to_run_now(entry: &QueueEntry) -> Option<&'static str> {
+    let is_marked = entry.last_error.as_deref().is_some_and(held_job::is_waiting_mark);
+    let is_due_job = entry.state == EntryState::Waiting && entry.key.is_some();
+    (entry.can_run_now && (is_marked || is_due_job)).then_some(
+        "It runs without waiting for the consumers that its queue follows, so it can overtake a message that would \
+         have called it off.",
+    )
 }
 
 /// Returns a line for each consumer that holds due jobs back, in `queue` or in any queue.
@@ -152,12 +170,27 @@ impl Operator {
         if self.has_predecessor(queue, stored).await? {
             return Ok(false);
         }
+        self.mark_as_released(queue, stored).await?;
+        // A worker that was checking the job at that moment replaces the mark with its own.
+        self.store.clock.sleep(CHECK_TIME).await;
+        let first = self.first_entry(queue, stored.order()).await?;
+        let is_held_again = |first: &StoredEntry| {
+            let history = &first.listed.history;
+            first.listed.number == stored.listed.number
+                && held_job::is_waiting(history)
+                && held_job::without_mark(history) == held_job::without_mark(&stored.listed.history)
+        };
+        if first.as_ref().is_some_and(is_held_again) {
+            self.mark_as_released(queue, stored).await?;
+        }
+        Ok(true)
+    }
+
+    async fn mark_as_released(&self, queue: &QueueName, stored: &StoredEntry) -> Result<(), StoreError> {
         let history = held_job::released(&stored.listed.history);
         self.finish_entry(queue, stored, Verdict::Wait { delay: Duration::ZERO, history }).await?;
         // A take might otherwise return only other jobs, which are still held.
-        if let Some(in_order) = self.in_order() {
-            self.call(in_order.prioritize(queue, vec![stored.order()])).await?;
-        }
-        Ok(true)
+        let Some(in_order) = self.in_order() else { return Ok(()) };
+        self.call(in_order.prioritize(queue, vec![stored.order()])).await
     }
 }

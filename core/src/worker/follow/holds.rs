@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Gate;
 use super::sampler::Sampler;
-use crate::health::{HealthCell, IssueKind, IssueText};
+use crate::health::{HealthCell, IssueKind};
 use crate::operator::Operator;
 use crate::operator::queues::held_jobs::{HELD_FOR, HeldJobs, HoldCause, REFRESH_INTERVAL};
 use crate::outbox::Awaited;
@@ -53,12 +53,6 @@ impl KeyHolds {
     }
 }
 
-/// A wait that has lasted long enough to be reported.
-struct LongWait {
-    row: HeldJobs,
-    error: Option<String>,
-}
-
 /// Runs until it is dropped.
 pub(super) async fn report(gate: &Gate, health: &HealthCell) -> Infallible {
     let _clear = scopeguard::guard((), |()| health.issue(IssueKind::HeldJobs).clear());
@@ -69,14 +63,14 @@ pub(super) async fn report(gate: &Gate, health: &HealthCell) -> Infallible {
     let mut refresh_at = Duration::ZERO;
     loop {
         clock.sleep(INTERVAL).await;
-        let mut waits = Vec::new();
+        let mut rows = Vec::new();
         for (index, sampler) in gate.samplers.iter().enumerate() {
             let key_holds = gate.key_holds.current(index, clock.monotonic());
             lift_bound(gate, sampler, &key_holds);
-            waits.extend(long_wait(gate, &operator, sampler, &key_holds));
+            rows.extend(long_wait(gate, &operator, sampler, &key_holds));
         }
-        health.issue(IssueKind::HeldJobs).set_degraded(describe(&waits));
-        let rows: Vec<_> = waits.into_iter().map(|wait| wait.row).collect();
+        let reasons: Vec<_> = rows.iter().map(ToString::to_string).collect();
+        health.issue(IssueKind::HeldJobs).set_degraded((!rows.is_empty()).then(|| reasons.join("; ")));
         let causes: Vec<_> = rows.iter().map(|row| (row.consumer.clone(), row.cause)).collect();
         if causes != published || (!rows.is_empty() && clock.monotonic() >= refresh_at) {
             if let Err(error) = operator.publish_held_jobs(reporter, rows).await {
@@ -97,13 +91,11 @@ fn lift_bound(gate: &Gate, sampler: &Sampler, key_holds: &[KeyHold]) {
     }
 }
 
-fn long_wait(gate: &Gate, operator: &Operator, sampler: &Sampler, key_holds: &[KeyHold]) -> Option<LongWait> {
+/// Returns the wait for this consumer, if it has lasted long enough to be reported.
+fn long_wait(gate: &Gate, operator: &Operator, sampler: &Sampler, key_holds: &[KeyHold]) -> Option<HeldJobs> {
     let wait = |cause, waited, error| {
         let since = operator.now_minus(waited);
-        LongWait {
-            row: HeldJobs { queue: gate.queue.clone(), consumer: sampler.name.clone(), cause, since },
-            error,
-        }
+        HeldJobs { queue: gate.queue.clone(), consumer: sampler.name.clone(), cause, since, error }
     };
     if let Some(backlog) = sampler.backlog().filter(|backlog| backlog.waited >= HELD_FOR) {
         let cause = if backlog.error.is_some() { HoldCause::Unreadable } else { HoldCause::Backlog };
@@ -112,12 +104,4 @@ fn long_wait(gate: &Gate, operator: &Operator, sampler: &Sampler, key_holds: &[K
     let since = key_holds.iter().map(|hold| hold.since).min()?;
     let waited = gate.store.clock.monotonic().saturating_sub(since);
     (waited >= HELD_FOR).then(|| wait(HoldCause::StoredMessage, waited, None))
-}
-
-fn describe(waits: &[LongWait]) -> Option<IssueText> {
-    let texts = waits.iter().map(|LongWait { row, error }| {
-        let cause = error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-        IssueText::from(row.to_string()).then(cause)
-    });
-    texts.reduce(|all, text| all.then("; ").then(text))
 }

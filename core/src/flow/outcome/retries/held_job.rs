@@ -54,7 +54,11 @@ pub(crate) fn without_mark(history: &History) -> History {
 }
 
 pub(crate) fn is_waiting(history: &History) -> bool {
-    history.last_error.as_deref().is_some_and(|error| error.starts_with(WAITING))
+    history.last_error.as_deref().is_some_and(is_waiting_mark)
+}
+
+pub(crate) fn is_waiting_mark(error: &str) -> bool {
+    error.starts_with(WAITING)
 }
 
 /// Returns whether a job has yet to pass its consumers. A job that has failed passed them before that attempt.
