@@ -6,6 +6,7 @@ mod any_address;
 pub(crate) mod certificate_advice;
 #[doc(hidden)]
 pub mod environment;
+mod handshake;
 mod password;
 pub(crate) mod pem;
 #[cfg(feature = "rustls")]
@@ -21,7 +22,7 @@ pub use tls::{Roots, Tls};
 /// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
 #[doc(hidden)]
 pub mod __private {
-    pub use super::any_address::connect_to_any;
+    pub use super::handshake::{Dialer, Handshake, try_each_address};
 }
 
 /// Trims the whitespace and byte order mark that often surround a value read from a file.

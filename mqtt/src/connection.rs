@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 use std::{fmt, io};
 
 use einmal::__private::CertificateAdvice;
-use einmal::connect::__private::connect_to_any;
+use einmal::connect::__private::Dialer;
 use einmal::connect::{address, unquoted};
 use einmal::options::SystemClock;
 use einmal::{InvalidSetting, Password, Tls};
@@ -109,10 +109,10 @@ impl MqttConnection {
     }
 
     /// Opens the socket of a [checked](Self::checked) connection.
-    pub(crate) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+    pub(crate) async fn connect(&self, dialer: &Dialer) -> io::Result<Box<dyn Stream>> {
         let (host, port) = self.server().map_err(io::Error::other)?;
         let addresses = lookup_host((host, port)).await?.collect();
-        let socket = connect_to_any(addresses, &SystemClock, None, TcpStream::connect).await?;
+        let socket = dialer.connect(addresses, &SystemClock, None, TcpStream::connect).await?;
         socket.set_nodelay(true)?;
         #[cfg(feature = "tls")]
         if let Some(connector) = &self.connector {

@@ -7,6 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use einmal::connect::__private::{Dialer, try_each_address};
 use einmal::connect::NoPassword;
 use rumqttc::{
     ConnAck, Connect, ConnectAuth, ConnectProperties, ConnectReturnCode, Disconnect, DisconnectReasonCode,
@@ -115,11 +116,25 @@ impl Link {
         connection: &MqttConnection,
         session: &Session,
     ) -> Result<(Self, ConnAck), Error> {
-        let opened = timeout(CONNECT_TIMEOUT, Box::pin(Self::log_in(connection, session))).await;
+        let attempt = |dialer: Dialer| Self::open_with(connection, session, dialer);
+        // A refused login is a response, which the broker's other addresses would repeat.
+        try_each_address(attempt, |result| !matches!(result, Ok(_) | Err(Error::Refused(_)))).await
+    }
+
+    async fn open_with(
+        connection: &MqttConnection,
+        session: &Session,
+        dialer: Dialer,
+    ) -> Result<(Self, ConnAck), Error> {
+        let opened = timeout(CONNECT_TIMEOUT, Box::pin(Self::log_in(connection, session, &dialer))).await;
         opened.unwrap_or(Err(Error::Timeout(CONNECT_TIMEOUT)))
     }
 
-    async fn log_in(connection: &MqttConnection, session: &Session) -> Result<(Self, ConnAck), Error> {
+    async fn log_in(
+        connection: &MqttConnection,
+        session: &Session,
+        dialer: &Dialer,
+    ) -> Result<(Self, ConnAck), Error> {
         let login = match (connection.user.clone(), &connection.password) {
             (Some(username), Some(password)) => {
                 ConnectAuth::UsernamePassword { username, password: password.get().await?.into() }
@@ -128,7 +143,7 @@ impl Link {
             (None, Some(password)) => ConnectAuth::Password { password: password.get().await?.into() },
             (None, None) => ConnectAuth::None,
         };
-        let (reader, writer) = tokio::io::split(connection.connect().await?);
+        let (reader, writer) = tokio::io::split(connection.connect(dialer).await?);
         let mut link = Self {
             reader,
             writer,

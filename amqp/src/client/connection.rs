@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use einmal::Password;
-use einmal::connect::__private::connect_to_any;
+use einmal::connect::__private::{Dialer, try_each_address};
 use einmal::connect::NoPassword;
 use einmal::options::SystemClock;
 use futures_util::{AsyncRead, AsyncWrite};
@@ -89,6 +89,11 @@ impl BrokerError {
     }
 }
 
+/// A refused login is a response, which the node's other addresses would repeat.
+fn needs_next_address<T>(result: &Result<T, BrokerError>) -> bool {
+    result.as_ref().is_err_and(|error| !error.is_refusal())
+}
+
 impl AmqpConfig {
     /// Opens a connection with these settings, for your own use of the broker.
     ///
@@ -114,13 +119,13 @@ impl Broker {
     /// stays off, because it hides redeliveries and can fail silently.
     pub(crate) async fn connect(&self, purpose: &str) -> Result<Connection, BrokerError> {
         let name = format!("{}, {purpose}", self.0.name);
-        self.try_nodes(|node| {
+        self.try_nodes(|node, dialer| {
             let properties = ConnectionProperties::default().with_connection_name(name.as_str().into());
             let broker = self.clone();
             async move {
                 let socket = async move |node: AMQPUri, runtime| {
                     Ok(broker
-                        .open_socket(&node, |address| AsyncTcpStream::connect(&runtime, address))
+                        .open_socket(&node, &dialer, |address| AsyncTcpStream::connect(&runtime, address))
                         .await?)
                 };
                 Connection::connector(node, default_runtime()?, socket, properties).await
@@ -134,10 +139,11 @@ impl Broker {
     pub(crate) async fn socket(
         &self,
     ) -> Result<(impl AsyncRead + AsyncWrite + Send + Unpin + 'static, AMQPUri), BrokerError> {
-        self.try_nodes(|node| async move {
+        self.try_nodes(|node, dialer| async move {
             let runtime = default_runtime()?;
-            let socket =
-                self.open_socket(&node, |address| AsyncTcpStream::connect(&runtime, address)).await?;
+            let socket = self
+                .open_socket(&node, &dialer, |address| AsyncTcpStream::connect(&runtime, address))
+                .await?;
             Ok((socket, node))
         })
         .await
@@ -148,6 +154,7 @@ impl Broker {
     async fn open_socket<S, F>(
         &self,
         node: &AMQPUri,
+        dialer: &Dialer,
         open: impl Fn(SocketAddr) -> F,
     ) -> io::Result<AsyncTcpStream<S>>
     where
@@ -156,12 +163,12 @@ impl Broker {
     {
         let host = node.authority.host.as_str();
         let addresses = lookup_host((host, node.authority.port)).await?.collect();
-        let socket = connect_to_any(addresses, &SystemClock, Some(self.0.timeout), open).await?;
+        let socket = dialer.connect(addresses, &SystemClock, Some(self.0.timeout), open).await?;
         if self.0.address.is_encrypted() { encrypt(socket, host, &self.0.tls).await } else { Ok(socket) }
     }
 
-    /// Tries each node, starting with the one that last accepted a connection.
-    async fn try_nodes<T, F>(&self, open: impl Fn(AMQPUri) -> F) -> Result<T, BrokerError>
+    /// Tries each address of each node, starting with the node that last accepted a connection.
+    async fn try_nodes<T, F>(&self, open: impl Fn(AMQPUri, Dialer) -> F) -> Result<T, BrokerError>
     where
         F: Future<Output = lapin::Result<T>>,
     {
@@ -179,7 +186,8 @@ impl Broker {
         for (index, mut node) in nodes {
             let shown = address.shown([&node]);
             node.authority.userinfo.password = password.clone().unwrap_or(node.authority.userinfo.password);
-            match self.with_timeout(Box::pin(open(node))).await {
+            let attempt = |dialer: Dialer| self.with_timeout(Box::pin(open(node.clone(), dialer)));
+            match try_each_address(attempt, needs_next_address).await {
                 Ok(opened) => {
                     failures.iter().for_each(|failure| tracing::warn!("{failure}; {shown} is used"));
                     *self.last_node() = Some(index);

@@ -21,7 +21,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// Returns the last error if every attempt fails.
-pub async fn connect_to_any<S, F: Future<Output = io::Result<S>>>(
+pub(super) async fn connect_to_any<S, F: Future<Output = io::Result<S>>>(
     addresses: Vec<SocketAddr>,
     clock: &dyn Clock,
     time_limit: Option<Duration>,

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use einmal::__private::CertificateAdvice;
 use einmal::Password;
+use einmal::connect::__private::{Dialer, try_each_address};
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Cmd, FromRedisValue, Pipeline, RedisConnectionInfo, RedisResult, Value, cmd,
@@ -57,6 +58,14 @@ pub(super) fn replica_error(endpoint: &Endpoint) -> CallError {
     )
 }
 
+fn needs_next_address(result: &Result<(Connection, Hello), CallError>) -> bool {
+    match result {
+        // Otherwise a name would keep leading to a replica after one failed handshake with its primary.
+        Ok((_, hello)) => hello.role == "replica" && hello.mode != "cluster",
+        Err(failure) => matches!(failure.cause, Cause::Disconnected | Cause::Timeout),
+    }
+}
+
 impl Connection {
     /// Opens a connection to the store's database on a primary.
     pub(super) async fn to_primary(
@@ -81,6 +90,15 @@ impl Connection {
     }
 
     pub(super) async fn open(config: &RedisConfig, endpoint: &Endpoint) -> Result<(Self, Hello), CallError> {
+        let attempt = |dialer: Dialer| Self::open_with(config, endpoint, dialer);
+        Box::pin(try_each_address(attempt, needs_next_address)).await
+    }
+
+    async fn open_with(
+        config: &RedisConfig,
+        endpoint: &Endpoint,
+        dialer: Dialer,
+    ) -> Result<(Self, Hello), CallError> {
         // Once a server at this address has responded, the scheme cannot be the cause of a failure.
         let has_connected = config.connector.has_connected.load(Ordering::Relaxed);
         let hint = match config.address.is_tls {
@@ -115,7 +133,8 @@ impl Connection {
                     _ => CallError::unavailable(Cause::Disconnected, message),
                 }
             };
-            let stream = config.connector.connect(endpoint, config.timeout).await.map_err(unreachable)?;
+            let stream =
+                config.connector.connect(endpoint, config.timeout, &dialer).await.map_err(unreachable)?;
             let stream = Recording { stream, greeting: Arc::clone(&greeting) };
             let info = RedisConnectionInfo::default().set_skip_set_lib_name();
             let settings = AsyncConnectionConfig::new();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use einmal::connect::__private::connect_to_any;
+use einmal::connect::__private::Dialer;
 use einmal::options::SystemClock;
 use einmal::{InvalidSetting, Tls};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -36,12 +36,13 @@ impl Connector {
         &self,
         endpoint: &Endpoint,
         timeout: Duration,
+        dialer: &Dialer,
     ) -> io::Result<Box<dyn Stream>> {
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            return Ok(Box::new(Box::pin(tls.connect(endpoint, || tcp(endpoint, timeout))).await?));
+            return Ok(Box::new(Box::pin(tls.connect(endpoint, || tcp(endpoint, timeout, dialer))).await?));
         }
-        Ok(Box::new(tcp(endpoint, timeout).await?))
+        Ok(Box::new(tcp(endpoint, timeout, dialer).await?))
     }
 
     #[cfg(not(feature = "tls"))]
@@ -63,9 +64,9 @@ impl Connector {
     }
 }
 
-async fn tcp(endpoint: &Endpoint, timeout: Duration) -> io::Result<TcpStream> {
+async fn tcp(endpoint: &Endpoint, timeout: Duration, dialer: &Dialer) -> io::Result<TcpStream> {
     let addresses = lookup_host((&*endpoint.host, endpoint.port)).await?.collect();
-    let stream = connect_to_any(addresses, &SystemClock, Some(timeout), TcpStream::connect).await?;
+    let stream = dialer.connect(addresses, &SystemClock, Some(timeout), TcpStream::connect).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }

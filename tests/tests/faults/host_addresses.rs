@@ -1,4 +1,4 @@
-//! Each client connects to a host name whose first addresses drop packets or refuse connections.
+//! Each client connects to a host name whose first addresses drop packets, refuse connections or fail the handshake.
 //!
 //! A test runs itself again in a private mount namespace, where the names resolve to loopback addresses. The machine's
 //! own hosts file does not change.
@@ -52,6 +52,10 @@ fn name_has_addresses(test: &str, count: u8) -> bool {
 enum Fault {
     Drops,
     Refuses,
+    /// Accepts connections, and never responds.
+    Silent,
+    /// Accepts connections, and closes them.
+    Closes,
 }
 
 /// Applies `fault` until the test ends, and returns a listener on the last address of [`NAME`].
@@ -67,6 +71,16 @@ async fn listen_behind(fault: Fault) -> TcpListener {
         socket.bind(address).unwrap();
         if fault == Fault::Refuses {
             keep(socket);
+            continue;
+        }
+        if fault == Fault::Silent {
+            // The kernel accepts the connections.
+            keep(socket.listen(128).unwrap());
+            continue;
+        }
+        if fault == Fault::Closes {
+            let closing = socket.listen(128).unwrap();
+            tokio::spawn(async move { while closing.accept().await.map(drop).is_ok() {} });
             continue;
         }
         // A listener with a full backlog drops packets.
@@ -119,6 +133,20 @@ async fn rabbitmq_connects_although_the_first_address_drops_packets() {
     assert!(has_passed(&findings, "version"), "{findings:#?}");
 }
 
+#[tokio::test]
+async fn rabbitmq_connects_although_the_first_address_never_responds() {
+    let test = "rabbitmq_connects_although_the_first_address_never_responds";
+    let Some(url) = address_or_skip(Service::RabbitMq, test) else { return };
+    if !name_has_addresses(test, 2) {
+        return;
+    }
+    let config = AmqpConfig::builder(behind(Fault::Silent, &url).await, test);
+    let config = config.connect_timeout(Duration::from_secs(3)).build().unwrap();
+    let findings = einmal_amqp::check(&config, None, &Policy::default()).await;
+    assert!(has_passed(&findings, "connection"), "{findings:#?}");
+    assert!(has_passed(&findings, "version"), "{findings:#?}");
+}
+
 #[cfg(feature = "amqp-tls")]
 #[tokio::test]
 async fn rabbitmq_uses_the_host_name_for_tls_on_the_second_address() {
@@ -165,6 +193,21 @@ async fn redis_connects_within_its_shortest_timeout_although_the_first_address_f
     }
 }
 
+#[tokio::test]
+async fn redis_connects_at_its_first_try_although_two_addresses_never_respond() {
+    let Some(program) = redis::Flavour::Redis.program_or_skip() else { return };
+    if !name_has_addresses("redis_connects_at_its_first_try_although_two_addresses_never_respond", 3) {
+        return;
+    }
+    let folder = einmal_services::server_folder().unwrap();
+    let mut server = redis::Server::new(&program, folder.path(), &[]).unwrap();
+    server.start().unwrap();
+    let config = RedisConfig::builder(behind(Fault::Silent, &server.address()).await);
+    let config = config.timeout(Duration::from_secs(2)).build().unwrap();
+    let findings = einmal_redis::check(&config).await;
+    assert!(has_passed(&findings, "connection"), "{findings:#?}");
+}
+
 async fn assert_mqtt_connects(test: &str, fault: Fault, addresses: u8) {
     let Some(program) = mosquitto::program_or_skip() else { return };
     if !name_has_addresses(test, addresses) {
@@ -179,6 +222,11 @@ async fn assert_mqtt_connects(test: &str, fault: Fault, addresses: u8) {
 #[tokio::test]
 async fn mqtt_connects_although_the_first_address_drops_packets() {
     assert_mqtt_connects("mqtt_connects_although_the_first_address_drops_packets", Fault::Drops, 2).await;
+}
+
+#[tokio::test]
+async fn mqtt_tries_the_next_address_after_a_failed_handshake() {
+    assert_mqtt_connects("mqtt_tries_the_next_address_after_a_failed_handshake", Fault::Closes, 2).await;
 }
 
 /// With a delay after each of this many refusals, the connection would time out.

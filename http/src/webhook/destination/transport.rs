@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::connect::__private::connect_to_any;
+use einmal::connect::__private::Dialer;
 use einmal::connect::rustls_config::{UnusableRoot, client_config};
 use einmal::{Clock, InvalidSetting, Tls};
 use futures_util::future::BoxFuture;
@@ -93,9 +93,23 @@ impl Transport {
         {
             return Ok(self.finish(url, connection, response).await);
         }
-        let mut connection = self.connect(url).await?;
-        let response = connection.send(request).await.map_err(SendError::from_error)?;
+        let (connection, response) = self.send_on_new_connection(url, request).await?;
         Ok(self.finish(url, connection, response).await)
+    }
+
+    /// Without a response, the next connection begins at the host's next address. This request is not repeated there,
+    /// because it may have arrived.
+    async fn send_on_new_connection(
+        &self,
+        url: &Url,
+        request: Request<Full<Bytes>>,
+    ) -> Result<(Connection, Response<Incoming>), SendError> {
+        let dialer = Dialer::default();
+        let handshake = dialer.handshake();
+        let mut connection = self.connect(url, &dialer).await?;
+        let response = connection.send(request).await.map_err(SendError::from_error)?;
+        handshake.succeed();
+        Ok((connection, response))
     }
 
     /// Sends a GET on a dedicated connection, and returns the body of a 200 response.
@@ -103,9 +117,8 @@ impl Transport {
     pub(super) async fn get(&self, url: &Url, max_len: usize) -> Result<Bytes, SendError> {
         let request = Request::get(&url.path).header(http::header::HOST, &url.host_header);
         let request = request.header(http::header::USER_AGENT, "einmal").body(Full::default());
-        let mut connection = self.connect(url).await?;
-        let response =
-            connection.send(request.map_err(SendError::from_error)?).await.map_err(SendError::from_error)?;
+        let request = request.map_err(SendError::from_error)?;
+        let (mut connection, response) = self.send_on_new_connection(url, request).await?;
         if response.status() != http::StatusCode::OK {
             return Err(SendError::Unreachable(format!("the host responded with {}", response.status())));
         }
@@ -160,7 +173,12 @@ impl Transport {
     }
 
     /// Returns a tunnel to the first of the endpoint's addresses that the proxy can reach.
-    async fn connect_through(&self, proxy: &Proxy, url: &Url) -> Result<TcpStream, SendError> {
+    async fn connect_through(
+        &self,
+        proxy: &Proxy,
+        url: &Url,
+        dialer: &Dialer,
+    ) -> Result<TcpStream, SendError> {
         let targets = if proxy.resolves_hosts {
             vec![format!("{}:{}", url.host, url.port)]
         } else {
@@ -172,7 +190,7 @@ impl Transport {
                 AddressGuard::allow_all().addresses(&proxy.url).await.map_err(std::io::Error::other)?;
             let mut last_error = std::io::Error::from(std::io::ErrorKind::AddrNotAvailable);
             for (left, target) in (0..targets.len()).rev().zip(targets) {
-                let mut stream = self.open_socket(&addresses, proxy.url.port).await?;
+                let mut stream = self.open_socket(&addresses, proxy.url.port, dialer).await?;
                 let open = proxy.open_tunnel(&mut stream, &target);
                 let opened = match left {
                     0 => Some(open.await),
@@ -190,11 +208,11 @@ impl Transport {
             .map_err(|error| SendError::Unreachable(format!("the proxy {} failed: {error}", proxy.url)))
     }
 
-    async fn connect(&self, url: &Url) -> Result<Connection, SendError> {
+    async fn connect(&self, url: &Url, dialer: &Dialer) -> Result<Connection, SendError> {
         let stream = match &self.proxy {
-            Some(proxy) => self.connect_through(proxy, url).await?,
+            Some(proxy) => self.connect_through(proxy, url, dialer).await?,
             None => self
-                .open_socket(&self.addresses(url).await?, url.port)
+                .open_socket(&self.addresses(url).await?, url.port, dialer)
                 .await
                 .map_err(SendError::from_error)?,
         };
@@ -216,9 +234,14 @@ impl Transport {
         .await
     }
 
-    async fn open_socket(&self, addresses: &[IpAddr], port: u16) -> std::io::Result<TcpStream> {
+    async fn open_socket(
+        &self,
+        addresses: &[IpAddr],
+        port: u16,
+        dialer: &Dialer,
+    ) -> std::io::Result<TcpStream> {
         let addresses = addresses.iter().map(|address| SocketAddr::new(*address, port)).collect();
-        connect_to_any(addresses, &*self.clock, None, TcpStream::connect).await
+        dialer.connect(addresses, &*self.clock, None, TcpStream::connect).await
     }
 }
 
