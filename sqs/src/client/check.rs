@@ -18,6 +18,9 @@ const DEFAULT_VISIBILITY: Duration = Duration::from_secs(30);
 const MIN_RETENTION: u64 = 3600;
 /// The longest retention that SQS allows, in seconds.
 const MAX_RETENTION: u64 = 14 * 86_400;
+/// The `maxReceiveCount` that the guide advises. The minimum depends on where retries wait, which `einmal doctor` can't
+/// know, and leaves nothing for restarts.
+const ADVISED_RECEIVES: u32 = 100;
 const ALLOW_ATTRIBUTES: &str = "allow sqs:GetQueueAttributes on it";
 
 /// Checks a queue and its dead-letter queue for a worker with this `policy`. It receives and changes nothing, so it
@@ -34,8 +37,8 @@ const ALLOW_ATTRIBUTES: &str = "allow sqs:GetQueueAttributes on it";
 /// A missing queue, wrong credentials, or an endpoint that is not SQS is a failure. These are warnings:
 ///
 /// - The queue's retention is under one hour, or longer than that of outcomes.
-/// - `maxReceiveCount` is below `max_attempts` + `max_crashes` + 3, which is 13 by default. A worker whose failing
-///   messages move into the store counts only one attempt.
+/// - `maxReceiveCount` is below `max_attempts` + `max_crashes` + 3. A worker whose failing messages move into the
+///   store counts only one attempt. The advice is to set 100, because restarts count as receives too.
 /// - The visibility timeout is under 5 seconds, or a handler may run for 12 hours.
 /// - The worker's or the redrive policy's dead-letter queue is missing, or its retention is under 14 days and no
 ///   longer than the queue's. A message that SQS moves from a standard queue keeps its age.
@@ -164,10 +167,11 @@ fn delivery_limit(name: &str, attributes: &Attributes, policy: &Policy) -> Findi
         return Finding::passed(CHECK, "the queue does not limit how often a message is received");
     };
     let needed = deliveries_needed(policy);
-    let found =
-        format!("SQS moves a message to {target:?} after {limit} receives, and the worker may need {needed}");
+    let found = format!("SQS moves a message to {target:?} after {limit} receives");
     if limit < needed {
-        return Finding::warning(CHECK, found, format!("raise maxReceiveCount to at least {needed}"));
+        let found = format!("{found}, which may be before the worker has finished with it");
+        let advised = needed.max(ADVISED_RECEIVES);
+        return Finding::warning(CHECK, found, format!("raise maxReceiveCount to {advised}"));
     }
     Finding::passed(CHECK, found)
 }

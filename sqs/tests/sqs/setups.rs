@@ -75,6 +75,18 @@ async fn delivery_limit_must_cover_a_crash_loop() {
 }
 
 #[tokio::test]
+async fn advised_delivery_limit_is_the_guides_for_any_usual_policy() {
+    let Some(queue) = new_queue(false).await else { return };
+    set_redrive_policy(&queue, &queue.dead_letters().await, 3).await;
+    // A worker whose retries wait in the store is checked with one attempt.
+    for policy in [Policy::default(), Policy::builder().max_attempts(1).build().unwrap()] {
+        let found = check(&config(&queue.endpoint, &queue), &policy, None).await;
+        let text = found.iter().find(|finding| finding.check == "delivery_limit").unwrap().to_string();
+        assert!(text.contains("raise maxReceiveCount to 100") && !text.contains("may need"), "{text}");
+    }
+}
+
+#[tokio::test]
 async fn settings_that_were_not_read_are_unchecked() {
     let Some(queue) = new_queue(false).await else { return };
     let gateway = Gateway::start(&queue).await;
