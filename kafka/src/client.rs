@@ -27,7 +27,7 @@
 //! | `auxiliary` | creates the clients that join no group |
 //! | `topic_checks`, `loss_checks` | check the settings and the replicas of topics |
 //! | `access_checks`, `offset_checks` | check the login, the ACLs and the group's offsets |
-//! | `advertised` | checks that an advertised broker can be reached |
+//! | `advertised` | checks that the advertised brokers can be reached |
 //! | `progress` | reads the offsets of the group that a rebuild replaces |
 //! | `follow` | tells a job queue whether the group has passed an earlier end of its topics |
 //! | `scan` | reads a dead-letter topic without joining the group |

@@ -36,7 +36,7 @@ pub(crate) fn run(
     dead_letters: Option<&DeadLetterTopic>,
     findings: &mut Vec<Finding>,
 ) -> Option<Vec<String>> {
-    let (consumer, metadata) = match connect(config) {
+    let Connected { consumer, metadata, warnings } = match connect(config) {
         Ok(connected) => connected,
         Err(finding) => {
             findings.push(finding);
@@ -46,6 +46,7 @@ pub(crate) fn run(
     let brokers = metadata.brokers().len();
     let plural = if brokers == 1 { "" } else { "s" };
     findings.push(Finding::passed(CONNECTION, format!("connected to a cluster of {brokers} broker{plural}")));
+    findings.extend(warnings);
     let visible = || metadata.topics().iter().map(|topic| topic.name());
     let mut topics = BTreeSet::new();
     for subscribed in config.topics() {
@@ -80,8 +81,18 @@ pub(crate) fn run(
     Some(topics)
 }
 
-fn connect(config: &KafkaConfig) -> Result<(AuxiliaryConsumer, Metadata), Finding> {
-    let consumer = auxiliary::consumer_with_statistics(config.probe_settings(), config.tokens.clone())
+struct Connected {
+    consumer: AuxiliaryConsumer,
+    metadata: Metadata,
+    /// The findings about advertised brokers that can't be reached.
+    warnings: Vec<Finding>,
+}
+
+fn connect(config: &KafkaConfig) -> Result<Connected, Finding> {
+    let client = config.probe_settings();
+    let protocol = client.get("security.protocol").unwrap_or_default().to_ascii_lowercase();
+    let is_encrypted = protocol.ends_with("ssl");
+    let consumer = auxiliary::consumer_with_statistics(client, config.tokens.clone())
         .map_err(|error| Finding::failed(CONNECTION, error.to_string(), ""))?;
     let mut cause = String::new();
     for timeout in TRY_SECONDS.map(Duration::from_secs) {
@@ -89,13 +100,20 @@ fn connect(config: &KafkaConfig) -> Result<(AuxiliaryConsumer, Metadata), Findin
             let brokers = metadata.brokers().iter();
             let addresses: Vec<_> =
                 brokers.map(|broker| format!("{}:{}", broker.host(), broker.port())).collect();
-            return advertised::failure(&addresses).map_or(Ok((consumer, metadata)), Err);
+            let mut warnings = advertised::check(&addresses, is_encrypted)?;
+            // Only the client can send a request over TLS.
+            if is_encrypted && warnings.is_empty() && !any_broker_responds(&consumer, &metadata) {
+                let found = format!(
+                    "a bootstrap server responds, but a request to the advertised brokers timed out: {}",
+                    addresses.join(", ")
+                );
+                warnings.push(Finding::warning(CONNECTION, found, advertised::FIX));
+            }
+            return Ok(Connected { consumer, metadata, warnings });
         }
         let last_error = take_last_error(&consumer);
         // The client closes its bootstrap connection once it knows the brokers, even with this request in flight.
-        if let Some(failure) = advertised::failure(&consumer.context().advertised()) {
-            return Err(failure);
-        }
+        advertised::check(&consumer.context().advertised(), is_encrypted)?;
         let Some((code, reason)) = last_error else { continue };
         if is_refusal(code, &reason) {
             let found = format!("authentication or the TLS handshake with the broker failed: {reason}");
@@ -109,6 +127,22 @@ fn connect(config: &KafkaConfig) -> Result<(AuxiliaryConsumer, Metadata), Findin
         format!("no broker responds{cause}"),
         "check bootstrap.servers, security.protocol and the brokers' advertised.listeners",
     ))
+}
+
+/// Returns whether an advertised broker has sent `first`, or responds now. A bootstrap server has no ID.
+fn any_broker_responds(consumer: &AuxiliaryConsumer, first: &Metadata) -> bool {
+    if first.orig_broker_id() >= 0 {
+        return true;
+    }
+    for timeout in TRY_SECONDS.map(Duration::from_secs) {
+        match consumer.fetch_metadata(None, timeout) {
+            Ok(metadata) if metadata.orig_broker_id() >= 0 => return true,
+            // The client may still be connecting to the broker.
+            Ok(_) => std::thread::sleep(timeout),
+            Err(_) => {}
+        }
+    }
+    false
 }
 
 fn check_subscription(consumer: &AuxiliaryConsumer, name: &str, consumed: &[&str]) -> Finding {

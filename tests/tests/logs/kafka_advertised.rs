@@ -81,6 +81,25 @@ async fn check_fails_for_a_port_that_closes_each_connection() {
     cluster.assert_check_fails("127.0.0.1").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_names_an_advertised_port_that_stays_silent() {
+    let Some(cluster) = Cluster::new("check_names_an_advertised_port_that_stays_silent").await else {
+        return;
+    };
+    // The kernel accepts the connections.
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    cluster.proxy.advertise("127.0.0.1", port);
+    let findings = cluster.check().await;
+    assert_eq!(
+        (findings[0].check, findings[0].severity),
+        ("connection", Severity::Unreachable),
+        "{findings:#?}"
+    );
+    let text = findings[0].to_string();
+    assert!(text.contains(&format!("127.0.0.1:{port} (it accepts")) && text.contains(SETTING), "{text}");
+}
+
 /// The client closes its bootstrap connection after the response to its own request, which can be before the check's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_fails_even_if_its_own_request_gets_no_response() {
@@ -93,11 +112,14 @@ async fn check_fails_even_if_its_own_request_gets_no_response() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn check_passes_with_one_dead_broker_of_two() {
-    let Some(cluster) = Cluster::new("check_passes_with_one_dead_broker_of_two").await else { return };
+async fn check_warns_of_one_dead_broker_of_two() {
+    let Some(cluster) = Cluster::new("check_warns_of_one_dead_broker_of_two").await else { return };
     cluster.proxy.add_broker(cluster.closed_port);
     let findings = cluster.check().await;
     assert!(findings[0].found.contains("2 brokers"), "{findings:#?}");
+    assert_eq!((findings[1].check, findings[1].severity), ("connection", Severity::Warning), "{findings:#?}");
+    assert!(findings[1].found.contains(&format!(":{} (", cluster.closed_port)), "{findings:#?}");
+    assert_ne!(findings[2].check, "connection", "{findings:#?}");
     assert!(!findings.iter().any(Finding::is_failure), "{findings:#?}");
 }
 
