@@ -161,21 +161,21 @@ pub(crate) enum FormatArg {
 pub(crate) enum OfflineCommand {
     /// Read every entry of an embedded store, and report its contents and any damage.
     Verify {
-        /// The store's directory.
-        directory: PathBuf,
+        /// The store's directory. Defaults to --store.
+        directory: Option<PathBuf>,
     },
     /// Export an embedded store to a file, even while its service runs. Data that can't be read is skipped and reported.
     Export {
-        /// The store's directory.
-        directory: PathBuf,
+        /// The store's directory. Defaults to --store.
+        directory: Option<PathBuf>,
         /// The file to create, which must not exist, or - for standard output.
         #[arg(long, default_value = "-")]
         to: PathBuf,
     },
     /// Create an embedded store in an empty directory from an export of either engine.
     Import {
-        /// The new store's directory.
-        directory: PathBuf,
+        /// The new store's directory. Defaults to --store.
+        directory: Option<PathBuf>,
         /// The file to read, or - for standard input.
         #[arg(long, default_value = "-")]
         from: PathBuf,
@@ -305,17 +305,18 @@ fn detect_engine(directory: &Path) -> EngineArg {
 }
 
 impl OfflineCommand {
-    pub(crate) fn directory(&self) -> &Path {
+    /// Returns the directory argument, or `None` if the command takes its store from `--store`.
+    pub(crate) fn directory(&self) -> Option<&Path> {
         match self {
-            Self::Verify { directory }
-            | Self::Export { directory, .. }
-            | Self::Import { directory, .. }
-            | Self::Convert { directory, .. }
+            Self::Verify { directory } | Self::Export { directory, .. } | Self::Import { directory, .. } => {
+                directory.as_deref()
+            }
+            Self::Convert { directory, .. }
             | Self::Reset { directory, .. }
             | Self::Stats { directory }
             | Self::Show { directory, .. }
             | Self::Forget { directory, .. }
-            | Self::Force { directory, .. } => directory,
+            | Self::Force { directory, .. } => Some(directory.as_path()),
         }
     }
 }

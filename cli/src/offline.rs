@@ -13,10 +13,13 @@ use einmal::store::embedded::Engine;
 use einmal::store::sled::Sled;
 
 use crate::args::{EngineArg, FormatArg, GlobalArgs, OfflineCommand};
-use crate::store::{has_store, may_contain_password};
+use crate::store::{embedded_directory, has_store, may_contain_password};
 
 pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitCode> {
-    let directory = command.directory();
+    let directory = match command.directory() {
+        Some(directory) => directory,
+        None => embedded_directory(global)?,
+    };
     if !directory.exists() && may_contain_password(&directory.to_string_lossy()) {
         match online_equivalent(command) {
             Some(online) => bail!(
@@ -27,8 +30,11 @@ pub(crate) fn run(global: &GlobalArgs, command: &OfflineCommand) -> Result<ExitC
             ),
         }
     }
-    if global.json || global.store.is_some() || global.store_file.is_some() {
-        bail!("--store, --store-file and --json can't be used with a directory argument");
+    if command.directory().is_some() && (global.store.is_some() || global.store_file.is_some()) {
+        bail!("--store and --store-file can't be used with a directory argument");
+    }
+    if global.json {
+        bail!("--json can't be used with a command that opens a store's directory itself");
     }
     if !matches!(command, OfflineCommand::Import { .. }) && !has_store(directory) {
         bail!("there is no store in {}", directory.display());

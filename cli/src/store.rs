@@ -16,7 +16,7 @@ use anyhow::{Result, bail};
 use einmal::operator::Operator;
 
 use self::address::Address;
-pub(crate) use self::address::{is_given, may_contain_password};
+pub(crate) use self::address::{embedded_directory, is_given, may_contain_password};
 pub(crate) use self::connection::ConnectionArgs;
 use self::connection::{Backend, check_flags};
 pub(crate) use self::directory::has_store;

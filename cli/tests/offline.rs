@@ -88,6 +88,20 @@ async fn convert_changes_the_format_only_to_compact() {
     assert!(expect_exit(0, &["show", store, "orders", "c"]).contains("was interrupted"));
 }
 
+#[tokio::test]
+async fn verify_export_and_import_take_their_directory_from_the_store_flag() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    let [store, backup, restored] = ["store", "backup", "restored"].map(path);
+    create_filled_store(Path::new(&store)).await;
+    expect_exit(0, &["export", "--store", &store, "--to", &backup]);
+    expect_exit(0, &["--store", &restored, "import", "--from", &backup]);
+    assert!(expect_exit(0, &["verify", "--store", &restored]).contains("no problems found"));
+    assert!(expect_exit(2, &["verify", &store, "--store", &restored]).contains("directory argument"));
+    // The address is refused without a connection, and its password is not printed.
+    expect_exit(2, &["import", "--store", "postgres://app:SECRET@db.invalid/shop", "--from", &backup]);
+}
+
 fn any_file_contains(directory: &Path, text: &str) -> bool {
     let entries = walkdir::WalkDir::new(directory).into_iter().map(Result::unwrap);
     let mut files = entries.filter(|entry| entry.file_type().is_file());

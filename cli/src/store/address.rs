@@ -85,6 +85,19 @@ impl Address {
     }
 }
 
+/// Returns the directory of the store that a flag or the environment names, for a command that can't use a server.
+pub(crate) fn embedded_directory(global: &GlobalArgs) -> Result<&'static Path> {
+    match Address::resolve(global)? {
+        Address::Directory(directory) => Ok(directory.as_path()),
+        #[cfg(feature = "postgres")]
+        Address::Postgres(_) => {
+            bail!("this command works only on sled and fjall stores, and not on PostgreSQL")
+        }
+        #[cfg(feature = "redis")]
+        Address::Redis(_) => bail!("this command works only on sled and fjall stores, and not on Redis"),
+    }
+}
+
 /// Returns whether a flag or the environment names a store.
 pub(crate) fn is_given(global: &GlobalArgs) -> bool {
     global.store_file.is_some() || raw_address(global).is_ok()
