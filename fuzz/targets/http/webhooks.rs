@@ -39,8 +39,9 @@ pub(crate) async fn check(preset: &Preset, text: &[u8], edit: &Edit<'_>) {
     for (text, is_edited) in [(&wire, false), (&edit.apply(&wire), true)] {
         let request = request(text);
         let (canonical, is_post) = ((preset.canonical)(&request), request.method() == Method::POST);
+        let is_unsigned_handshake = preset.name == "Slack" && is_ssl_check(request.body());
         let status = receiver.call(request.map(Full::new)).await.unwrap().status();
-        if !is_post {
+        if !is_post || is_unsigned_handshake {
             continue;
         }
         if canonical.is_none() || canonical.as_deref() != Some(signed.as_deref().unwrap_or_default()) {
@@ -52,6 +53,10 @@ pub(crate) async fn check(preset: &Preset, text: &[u8], edit: &Edit<'_>) {
             reached(preset.name);
         }
     }
+}
+
+fn is_ssl_check(body: &[u8]) -> bool {
+    String::from_utf8_lossy(body).split('&').filter(|field| !field.starts_with("token=")).eq(["ssl_check=1"])
 }
 
 /// Returns the provider's test vectors, with the placeholder instead of their signatures.

@@ -184,18 +184,22 @@ impl Provider {
     /// Creates a provider for Shopify. The event ID is `x-shopify-webhook-id`. Shopify signs neither the ID nor a
     /// timestamp.
     ///
+    /// The headers `shopify-hmac-sha256` and `shopify-webhook-id` of Shopify's newer deliveries are accepted too.
+    ///
     /// # Errors
     /// Fails if there is no secret, or a secret is empty.
     pub fn shopify<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let shopify = Self::with_secrets("shopify", secrets, |provider, webhook| {
-            provider.check_hmac(decode_base64(webhook.header("x-shopify-hmac-sha256")?), &[webhook.body])?;
-            Ok(Verified::Event(webhook.header("x-shopify-webhook-id").ok().map(str::to_owned)))
+            let signature = header_or_newer(webhook, "x-shopify-hmac-sha256", "shopify-hmac-sha256")?;
+            provider.check_hmac(decode_base64(signature), &[webhook.body])?;
+            let id = header_or_newer(webhook, "x-shopify-webhook-id", "shopify-webhook-id");
+            Ok(Verified::Event(id.ok().map(str::to_owned)))
         })?;
         Ok(shopify.repeats_for(4 * HOUR))
     }
 
-    /// Creates a provider for Slack. The event ID is the body's `event_id`. `url_verification` is handled without
-    /// calling the handler.
+    /// Creates a provider for Slack. The event ID is the body's `event_id`. `url_verification` and the unsigned
+    /// `ssl_check` are handled without calling the handler.
     ///
     /// Commands and interactions have no ID: see [`or_body_as_id`](Provider::or_body_as_id). They use the handler's
     /// result, whereas events do not: see [`not_reading`](Provider::not_reading).
@@ -206,6 +210,9 @@ impl Provider {
     /// Fails if there is no secret, or a secret is empty.
     pub fn slack<T: AsRef<str>>(secrets: impl IntoIterator<Item = T>) -> Result<Self, InvalidSetting> {
         let slack = Self::with_secrets("slack", secrets, |provider, webhook| {
+            if is_ssl_check(webhook.body) {
+                return Ok(Verified::Handshake(Answer::empty(StatusCode::OK)));
+            }
             let time = webhook.header("x-slack-request-timestamp")?;
             webhook.signed_at(time, "x-slack-request-timestamp", provider.tolerance)?;
             let signature = webhook.header("x-slack-signature")?.strip_prefix("v0=").and_then(decode_hex);
@@ -419,6 +426,23 @@ impl Provider {
             );
         }
     }
+}
+
+/// Reads `newer` only if the header `name` is absent, so that a webhook with both keeps its stored ID.
+fn header_or_newer<'a>(
+    webhook: &'a Webhook<'_>,
+    name: &'static str,
+    newer: &'static str,
+) -> Result<&'a str, Refused> {
+    let has_only_newer = !webhook.headers.contains_key(name) && webhook.headers.contains_key(newer);
+    webhook.header(if has_only_newer { newer } else { name })
+}
+
+/// Returns whether `body` is the form with which Slack tests a certificate. It may have no other field than `token`,
+/// because the text of a JSON event can contain `&ssl_check=1&`.
+fn is_ssl_check(body: &[u8]) -> bool {
+    let mut fields = body.split(|byte| *byte == b'&').filter(|field| !field.starts_with(b"token="));
+    fields.next().is_some_and(|field| field == b"ssl_check=1") && fields.next().is_none()
 }
 
 /// Decodes each of `texts` with `read`, after removing quotes and all whitespace. Fails if `texts` is empty, or if a

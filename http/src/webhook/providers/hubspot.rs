@@ -11,7 +11,10 @@ use crate::webhook::verify::decode_base64;
 const TIMESTAMP_HEADER: &str = "x-hubspot-request-timestamp";
 
 impl Provider {
-    /// Creates a provider for HubSpot, from the app's client secrets.
+    /// Creates a provider for the webhook subscriptions of a HubSpot app, from the app's client secrets.
+    ///
+    /// A workflow's webhook action posts one object instead of a list of events, so it needs a
+    /// [custom](Self::custom) provider.
     ///
     /// `url` must be the URL configured in HubSpot. It is signed, and behind a proxy this server sees a different
     /// one. The query is taken from each request.

@@ -82,6 +82,41 @@ async fn meta_webhook_whose_events_would_fill_the_memory_is_one_dead_letter() {
     assert_eq!((receiver.ids().len(), receiver.dead_letters.published().len()), (0, 1));
 }
 
+#[tokio::test]
+async fn slack_ssl_check_gets_an_empty_200_without_the_handler() {
+    let receiver = RecordingReceiver::new(Provider::slack(["hush"]).map(Provider::or_body_as_id)).await;
+    for body in ["ssl_check=1", "ssl_check=1&token=abc", "token=abc&ssl_check=1"] {
+        let reply = receiver.handshake(&TestWebhook::new(body)).await;
+        assert_eq!((reply.status.as_u16(), reply.body.len()), (200, 0), "{body}");
+    }
+    for body in ["", "token=abc", "ssl_check=0", "ssl_check=1&command=%2Fdeploy"] {
+        receiver.assert_refused(&TestWebhook::new(body), "x-slack-request-timestamp").await;
+    }
+
+    let body = r#"{"event_id":"Ev1","text":"a&ssl_check=1&b"}"#;
+    let signature = format!("v0={}", hex(sha256("hush", &format!("v0:1:{body}"))));
+    let event = TestWebhook::new(body).header("x-slack-request-timestamp", "1");
+    receiver.assert_accepted(&event.header("x-slack-signature", &signature), 1).await;
+    assert_eq!(receiver.ids(), ["Ev1"]);
+}
+
+#[tokio::test]
+async fn shopify_accepts_headers_with_and_without_the_prefix() {
+    let receiver = RecordingReceiver::new(Provider::shopify(["hush"])).await;
+    let signature = STANDARD.encode(sha256("hush", "{}"));
+    let newer = TestWebhook::new("{}").header("shopify-hmac-sha256", &signature);
+    let newer = newer.header("shopify-webhook-id", "1");
+    receiver.assert_refused(&newer.replacing("{}", "[]"), "signature is invalid").await;
+    receiver.assert_refused(&TestWebhook::new("{}"), "x-shopify-hmac-sha256").await;
+    receiver.assert_accepted(&newer, 1).await;
+
+    let older = TestWebhook::new("{}").header("x-shopify-hmac-sha256", &signature);
+    receiver.assert_accepted(&older.header("x-shopify-webhook-id", "1"), 0).await;
+    let both = newer.header("x-shopify-hmac-sha256", &signature).header("x-shopify-webhook-id", "2");
+    receiver.assert_accepted(&both, 1).await;
+    assert_eq!(receiver.ids(), ["1", "2"]);
+}
+
 const ADYEN: &str = "44782DEF547AAA06C910C43932B1EB0C71FC68D9D0C057550C48EC2ACF6BA056";
 
 #[tokio::test]
