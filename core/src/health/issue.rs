@@ -61,6 +61,14 @@ impl HealthIssue<'_> {
         self.report(Severity::Degraded, reason.into());
     }
 
+    /// Degrades the health while `source` has this issue. Whoever reported it there has logged it.
+    pub(crate) fn copy_from(&self, source: &HealthCell) {
+        match source.with_state(|state| state.issues.get(&*self.name).cloned()) {
+            Some(issue) => self.degrade_quietly(issue.reason),
+            None => self.clear(),
+        }
+    }
+
     /// See [`HealthCell::set_degraded`].
     pub fn set_degraded(&self, reason: Option<impl Into<IssueText>>) {
         match reason {

@@ -47,6 +47,7 @@ kinds! {
         DeadLetters = "dead letters",
         IdLookup = "look-ups of message ids",
         UnusableMessages = "unusable_messages",
+        RefusedWebhooks = "refused webhooks",
         ExpiredMessages = "expired messages",
         MixedOrigins = "mixed_origins",
         JobOrder = "job order",

@@ -15,6 +15,7 @@ mod origin;
 mod redrive;
 mod refusals;
 mod rejection;
+mod signatures;
 mod tenants;
 
 use std::convert::Infallible;
@@ -119,6 +120,7 @@ struct ReceiverState {
     dead_letters: Option<Arc<dyn DeadLetters>>,
     mode: ModeSwitch,
     warned_at: Mutex<refusals::RecentWarnings>,
+    failed_signatures: Mutex<Option<signatures::Streak>>,
 }
 
 impl ReceiverState {
@@ -167,8 +169,8 @@ impl fmt::Debug for WebhookReceiver {
 
 impl WebhookReceiver {
     /// Returns the receiver's health, which is degraded while nearly all verified events are unusable, for example
-    /// because they have no ID. In `wait` mode, it is also degraded while the handler keeps failing. In `accept` mode,
-    /// the worker's health has both kinds of issue.
+    /// because they have no ID, and after all signatures have failed for a minute. In `wait` mode, it is also degraded
+    /// while the handler keeps failing. In `accept` mode, the worker's health has all these kinds of issue.
     #[must_use]
     pub fn health(&self) -> &HealthCell {
         self.0.unusable.health()
@@ -236,6 +238,7 @@ where
     let watch = is_only_delivery.then(|| loss::DisconnectWatch::new(&endpoint));
     let verified = provider.verify(&webhook, &*endpoint.clock).await;
     watch.into_iter().for_each(loss::DisconnectWatch::end);
+    signatures::record(&endpoint, &verified);
     if matches!(verified, Ok(Verified::Event(_) | Verified::Events(_))) {
         metrics::counter!(names::WEBHOOKS_VERIFIED, "scope" => Arc::clone(endpoint.position.source()))
             .increment(1);

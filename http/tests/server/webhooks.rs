@@ -11,6 +11,7 @@ mod harness;
 mod presets;
 #[cfg(feature = "webhook-keys")]
 mod public_keys;
+mod refused;
 mod tenants;
 
 use std::net::SocketAddr;
@@ -149,8 +150,10 @@ async fn refusals_are_counted_by_reason_and_logged_once_a_minute() {
         assert_eq!(warnings(), [minute; 3]);
         fixture.clock.advance(Duration::from_secs(60));
     }
-    assert_eq!(receiver.health().read().reasons, [""; 0]);
+    assert_eq!(Logs::warnings().count(&["/refusing", "webhook refused", "suppressed=19"]), 2);
+    assert!(receiver.health().read().is_degraded());
     assert_eq!(fetch(fixture.server, with_body("paid".into())).await.status, 200);
+    assert_eq!(receiver.health().read().reasons, [""; 0]);
 
     let seen = recorder.snapshotter().snapshot().into_vec();
     for (name, label, count) in [

@@ -69,12 +69,10 @@ impl UnusableMessages {
         &self.health
     }
 
-    /// Copies the issue to the health of a worker.
+    /// Copies the issue to the health of a worker, and also the one that a webhook receiver reports in the same cell.
     pub(crate) fn update_health(&self, health: &HealthCell) {
-        match self.health.read().reasons.pop() {
-            Some(reason) => health.issue(IssueKind::UnusableMessages).degrade_quietly(reason),
-            None => health.issue(IssueKind::UnusableMessages).clear(),
-        }
+        health.issue(IssueKind::UnusableMessages).copy_from(&self.health);
+        health.issue(IssueKind::RefusedWebhooks).copy_from(&self.health);
     }
 
     pub(in crate::flow) fn record_usable(&self) {

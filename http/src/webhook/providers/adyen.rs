@@ -48,10 +48,10 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
         return Ok(Verified::Event(ids::from_object(webhook, &[])));
     }
     // A body without items has no signature. Refuse it, so that an unauthenticated request cannot create a
-    // dead letter.
+    // dead letter. It is refused as unsigned, because a wrong signature would count against the health.
     let mut events = webhook.split_events("/notificationItems").unwrap_or_default();
     if events.is_empty() {
-        return Err(Refused::Signature);
+        return Err(Refused::Header("hmacsignature"));
     }
     for event in &mut events {
         let element: Value = einmal::json::read(&event.payload).map_err(|_| Refused::Signature)?;

@@ -590,6 +590,7 @@ impl WebhookReceiverBuilder {
             dead_letters,
             mode,
             warned_at: Mutex::default(),
+            failed_signatures: Mutex::default(),
         }))
     }
 }

@@ -1,6 +1,6 @@
 //! Counts and logs the requests that a receiver refuses before it has their events.
 //!
-//! Anyone can send such requests, so they never affect health, and their log lines are rate-limited.
+//! Anyone can send such requests, so their log lines are rate-limited. `signatures.rs` decides which affect health.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -21,8 +21,44 @@ const MAX_TENANTS: usize = 20;
 /// The number of bytes that a log line shows of a tenant's name.
 const MAX_LOGGED_NAME: usize = 100;
 
-/// The monotonic times of the warnings within the last interval, by reason and tenant.
-pub(super) type RecentWarnings = BTreeMap<&'static str, BTreeMap<Option<String>, Duration>>;
+/// The last warnings, by reason and tenant.
+#[derive(Default)]
+pub(super) struct RecentWarnings(BTreeMap<&'static str, BTreeMap<Option<String>, Warning>>);
+
+impl RecentWarnings {
+    /// Returns `None` if other tenants have used up the lines of this interval.
+    fn find(&mut self, reason: &'static str, tenant: Option<&str>, now: Duration) -> Option<&mut Warning> {
+        let recent = self.0.entry(reason).or_default();
+        let tenant = tenant.map(str::to_owned);
+        let is_new_tenant = tenant.is_some() && !recent.contains_key(&tenant);
+        if is_new_tenant && recent.keys().flatten().count() >= MAX_TENANTS {
+            let (expired, _) =
+                recent.iter().find(|(other, last)| other.is_some() && now >= last.quiet_until)?;
+            let expired = expired.clone();
+            recent.remove(&expired);
+        }
+        Some(recent.entry(tenant).or_default())
+    }
+}
+
+#[derive(Default)]
+struct Warning {
+    /// The monotonic time from which the next line may be logged.
+    quiet_until: Duration,
+    /// The number of refusals that no line has reported yet.
+    suppressed: u64,
+}
+
+impl Warning {
+    /// Begins an interval, unless one is running. Returns whether it did, so that a line is due.
+    fn begin_interval(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.quiet_until;
+        if is_due {
+            self.quiet_until = now.saturating_add(LOG_INTERVAL);
+        }
+        is_due
+    }
+}
 
 pub(super) const fn reason(refused: Refused) -> &'static str {
     match refused {
@@ -45,10 +81,11 @@ pub(super) fn report(
 ) {
     let scope = Arc::clone(endpoint.position.source());
     metrics::counter!(names::WEBHOOKS_REFUSED, "scope" => scope, "reason" => reason).increment(1);
-    let is_due = is_warning_due_for(endpoint, tenant, reason);
+    let suppressed = record_refusal(endpoint, tenant, reason);
     let tenant = tenant.map(shortened_name);
-    if is_due {
-        tracing::warn!(endpoint = %endpoint.position, tenant, reason, %problem, "webhook refused");
+    if let Some(count) = suppressed {
+        let suppressed = (count > 0).then_some(count);
+        tracing::warn!(endpoint = %endpoint.position, tenant, reason, %problem, suppressed, "webhook refused");
     } else {
         tracing::debug!(endpoint = %endpoint.position, tenant, reason, %problem, "webhook refused");
     }
@@ -80,19 +117,19 @@ pub(super) fn report_encoding(endpoint: &ReceiverState, headers: &HeaderMap, ref
 }
 
 pub(super) fn is_warning_due(endpoint: &ReceiverState, reason: &'static str) -> bool {
-    is_warning_due_for(endpoint, None, reason)
+    let now = endpoint.clock.monotonic();
+    let mut warnings = endpoint.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+    warnings.find(reason, None, now).is_some_and(|warning| warning.begin_interval(now))
 }
 
-fn is_warning_due_for(endpoint: &ReceiverState, tenant: Option<&str>, reason: &'static str) -> bool {
+/// Counts a refusal. If it is to be logged, returns how many were suppressed since the previous line.
+fn record_refusal(endpoint: &ReceiverState, tenant: Option<&str>, reason: &'static str) -> Option<u64> {
     let now = endpoint.clock.monotonic();
-    let mut warned_at = endpoint.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
-    let recent = warned_at.entry(reason).or_default();
-    recent.retain(|_, at| now.saturating_sub(*at) < LOG_INTERVAL);
-    let tenant = tenant.map(str::to_owned);
-    let has_capacity = tenant.is_none() || recent.keys().flatten().count() < MAX_TENANTS;
-    let is_due = has_capacity && !recent.contains_key(&tenant);
-    if is_due {
-        recent.insert(tenant, now);
+    let mut warnings = endpoint.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
+    let warning = warnings.find(reason, tenant, now)?;
+    if warning.begin_interval(now) {
+        return Some(std::mem::take(&mut warning.suppressed));
     }
-    is_due
+    warning.suppressed += 1;
+    None
 }

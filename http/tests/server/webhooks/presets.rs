@@ -133,6 +133,7 @@ async fn adyen_verifies_the_signature_of_each_item() {
     {
         receiver.assert_refused(&forged, "signature").await;
     }
+    receiver.assert_refused(&TestWebhook::new("{}"), "`hmacsignature` is missing").await;
     assert_eq!(receiver.assert_accepted(&hook, 1).await.body, "[accepted]");
     assert_eq!(receiver.payloads(), std::slice::from_ref(&item));
     receiver.assert_accepted(&hook.replacing("2019-05-06", "2019-05-07"), 0).await;
