@@ -12,6 +12,7 @@ mod hook;
 mod loss;
 mod ordering;
 mod origin;
+mod received;
 mod redrive;
 mod refusals;
 mod rejection;
@@ -40,6 +41,7 @@ use tracing::Instrument;
 
 use self::accept::Admission;
 pub use self::builder::WebhookReceiverBuilder;
+use self::received::Received;
 pub use self::tenants::TENANT_HEADER;
 use self::tenants::{Sender, Tenants};
 use super::cloud_events;
@@ -252,8 +254,8 @@ where
             endpoint.unusable.record(&Refused::Events.to_string());
             let whole = delivery(Event::new(None, body), &endpoint.position, &sender.headers(&parts.headers));
             let published = dead_letter_whole_body(&endpoint, tenant, whole).await;
-            return loss::count(&endpoint, is_only_delivery, published)
-                .map(|()| provider.received.response());
+            let received = Received { sender: sender.clone(), events: Vec::new(), headers: Vec::new() };
+            return loss::count(&endpoint, &received, published).map(|()| provider.received.response());
         }
         Err(Refused::Unavailable) if is_only_delivery => {
             let problem = refuse(&endpoint, tenant, Refused::Unavailable);
@@ -268,47 +270,46 @@ where
     // 3. Store or handle the events, and respond to the sender.
     let headers = sender.headers(&parts.headers);
     let origin = if tenant.is_some() { origin::of_tenants() } else { origin::from_request(&parts) };
-    let processed =
-        process_events(Arc::clone(&endpoint), sender.clone(), events, headers, origin, is_only_delivery)
-            .await;
+    let received = Arc::new(Received { sender: sender.clone(), events, headers });
+    let processed = process_events(Arc::clone(&endpoint), received, origin, is_only_delivery).await;
     Ok(processed?.response())
 }
 
 /// Stores or handles the events on a separate task, which a disconnect does not cancel.
 async fn process_events(
     endpoint: Arc<ReceiverState>,
-    sender: Sender,
-    events: Vec<Event>,
-    headers: Vec<Header>,
+    received: Arc<Received>,
     origin: Origin,
     is_only_delivery: bool,
 ) -> Result<Answer, Problem> {
     let task_token = if is_only_delivery {
         endpoint.tasks.enter_even_if_draining()
     } else {
-        endpoint.tasks.enter().ok_or_else(problem::draining)?
+        loss::count(&endpoint, &received, endpoint.tasks.enter().ok_or_else(problem::draining))?
     };
     let Ok(permit) = Arc::clone(&endpoint.running).try_acquire_owned() else {
         let detail = "the server has reached its limit of concurrent webhooks; retry later";
-        return loss::count(&endpoint, is_only_delivery, Err(problem::unavailable("busy", detail)));
+        return loss::count(&endpoint, &received, Err(problem::unavailable("busy", detail)));
     };
     let state = Arc::clone(&endpoint);
+    let webhook = Arc::clone(&received);
     let work = async move {
         let _guards = (permit, task_token);
-        let events = events.into_iter().map(|event| {
-            sender.qualify(delivery(event, &endpoint.position, &headers)).with_origin(origin.clone())
-        });
-        match &endpoint.receiver_mode {
+        let sender = &received.sender;
+        let events = received.events.clone();
+        let events =
+            events.into_iter().map(|event| received.delivery(&endpoint, event).with_origin(origin.clone()));
+        let result = match &endpoint.receiver_mode {
             ReceiverMode::Wait(process) => handle(process, &sender.provider, events).await,
             ReceiverMode::Accept(admission) => {
-                // The loss is counted here, because the sender may have disconnected by now.
-                let accepted = admission.accept(&endpoint, &sender, events).await;
-                loss::count(&endpoint, is_only_delivery, accepted).map(|()| sender.provider.received.clone())
+                admission.accept(&endpoint, sender, events).await.map(|()| sender.provider.received.clone())
             }
-        }
+        };
+        // The loss is counted here, because the sender may have disconnected by now.
+        loss::count(&endpoint, &received, result)
     };
     let ended = tokio::spawn(work.instrument(tracing::Span::current())).await;
-    loss::count(&state, is_only_delivery, ended.map_err(|_| problem::draining()))?
+    loss::count(&state, &webhook, ended.map_err(|_| problem::draining()))?
 }
 
 /// Claims each event, runs the handler and stores the outcome. A successful response has the last event's result.

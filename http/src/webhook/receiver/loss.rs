@@ -1,4 +1,4 @@
-//! Avoids or counts the loss of a webhook in `accept` mode whose sender does not retry.
+//! Avoids or reports the loss of a webhook whose sender does not retry.
 //!
 //! While a tenant's secret can't be looked up, its request can't be verified. Storing it anyway would let anyone fill the
 //! store, and a cached secret may have been revoked. So the lookup is repeated while the sender waits. A request that
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use einmal::NotNow;
 
-use super::{ReceiverState, Sender, refusal_problem, refusals};
+use super::{Received, ReceiverState, Sender, refusal_problem, refusals};
 use crate::names;
 use crate::problem::Problem;
 use crate::webhook::verify::{Refused, Webhook};
@@ -109,16 +109,33 @@ pub(super) fn report_unverified(endpoint: &ReceiverState) {
     increment(endpoint, refusal_problem(Refused::Unavailable).code());
 }
 
-/// Logs and counts the refusal of a correctly signed webhook, if its sender will not redeliver it.
+/// Logs the refusal of a correctly signed webhook with its IDs, if its sender will not redeliver it. The line is not
+/// rate-limited, because it is the only record of those IDs. The metric covers only `accept` mode.
 pub(super) fn count<T>(
     endpoint: &ReceiverState,
-    is_only_delivery: bool,
+    received: &Received,
     result: Result<T, Problem>,
 ) -> Result<T, Problem> {
-    if let (Err(problem), true) = (&result, is_only_delivery) {
+    if let Err(problem) = &result
+        && !received.sender.provider.comes_back
+    {
         let code = problem.code();
-        tracing::error!(endpoint = %endpoint.position, code, "refused a webhook whose sender does not retry; redeliver it manually");
-        increment(endpoint, code);
+        // In `wait` mode, a failed handler is logged with its ID, and an event in progress is not lost.
+        if endpoint.accepts() || !(problem.is_permanent() || matches!(code, "handler-failed" | "in-progress"))
+        {
+            let ids = received.logged_ids(endpoint);
+            let events = (received.events.len() > 1).then_some(received.events.len());
+            tracing::error!(
+                endpoint = %endpoint.position,
+                code,
+                ids = ids.as_deref(),
+                events,
+                "refused a webhook whose sender does not retry; redeliver it manually"
+            );
+        }
+        if endpoint.accepts() {
+            increment(endpoint, code);
+        }
     }
     result
 }

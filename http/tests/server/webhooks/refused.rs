@@ -14,6 +14,7 @@ const ISSUE: &str = "refused webhooks";
 /// A receiver for a sender that never retries.
 struct Endpoint {
     clock: ManualClock,
+    store: TestStore,
     receiver: WebhookReceiver,
     /// The health that a service's probes read.
     health: HealthCell,
@@ -29,12 +30,12 @@ impl Endpoint {
         let handler = |_: Context| async { Ok::<_, Failure>(()) };
         if !accepts {
             let receiver = builder.build(store.clone(), handler).unwrap();
-            return Self { clock, health: receiver.health().clone(), receiver };
+            return Self { clock, store, health: receiver.health().clone(), receiver };
         }
         let (receiver, worker) = builder.build_accepting(store.clone(), handler).unwrap();
         let health = worker.health().clone();
         tokio::spawn(async move { worker.run(CancellationToken::new()).await });
-        Self { clock, receiver, health }
+        Self { clock, store, receiver, health }
     }
 
     async fn status(&self, request: Request<Full<Bytes>>) -> u16 {
@@ -95,5 +96,19 @@ async fn unsigned_requests_and_wrong_signatures_between_valid_ones_leave_the_hea
         assert!(!endpoint.health.has_issue(ISSUE), "{number}");
         assert_eq!(endpoint.status(signed("hush", "1")).await, 200);
         endpoint.clock.advance(MINUTE);
+    }
+}
+
+#[tokio::test]
+async fn outage_logs_the_id_of_each_webhook_that_is_never_resent() {
+    let logs = Logs::warnings();
+    for (name, accepts) in [("outage-waiting", false), ("outage-accepting", true)] {
+        let endpoint = Endpoint::new(name, accepts);
+        endpoint.store.faults().down(true);
+        for id in ["first", "second"] {
+            assert_eq!(endpoint.status(signed("hush", id)).await, 503);
+            let ids = format!(r#"ids="7/{id}""#);
+            assert_eq!(logs.count(&[name, "redeliver it manually", &ids]), 1, "{:?}", logs.lines(&[name]));
+        }
     }
 }
