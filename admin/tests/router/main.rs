@@ -6,6 +6,7 @@ mod access;
 mod actions;
 mod dead_letters;
 mod fixture;
+mod interruptions;
 mod message;
 mod overview;
 mod pages;
