@@ -85,7 +85,7 @@ pub(crate) async fn log_out(State(site): State<Arc<Site>>, request: Request) -> 
 fn is_own_page(link: &str) -> bool {
     let page = link.split('?').next().unwrap_or_default();
     !page.is_empty()
-        && page.bytes().all(|byte| byte.is_ascii_lowercase())
+        && page.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
         && link.bytes().all(|byte| byte.is_ascii_graphic())
 }
 

@@ -13,4 +13,5 @@ mod payloads;
 mod projection;
 mod queues;
 mod reruns;
+mod sessions;
 mod waiting;
