@@ -6,6 +6,7 @@ use einmal::operator::Operator;
 
 use crate::access::Role;
 use crate::components::Tasks;
+use crate::logouts::Logouts;
 use crate::origin::Hosts;
 use crate::tokens::{Token, Tokens};
 
@@ -44,6 +45,7 @@ pub(crate) struct Site {
     pub(crate) name: String,
     /// `None` if the application's own middleware authenticates requests.
     pub(crate) tokens: Option<Tokens>,
+    pub(crate) logouts: Logouts,
     pub(crate) hosts: Hosts,
     pub(crate) tasks: Tasks,
 }
@@ -65,7 +67,9 @@ impl Admin {
     /// Adds a token that allows every action. Users enter it in the login form, or send it as `Authorization:
     /// Bearer`.
     ///
-    /// A session lasts twelve hours, or until the token is changed.
+    /// A session lasts twelve hours, or until the user logs out or the token is changed. Other replicas learn of a
+    /// logout through the store. If the store is unavailable or read-only, only this process refuses the session, until
+    /// it restarts.
     pub fn token(mut self, token: impl AsRef<str>) -> Self {
         self.tokens.push(Token::new(token.as_ref(), Role::Operate));
         self
@@ -145,6 +149,7 @@ impl Admin {
             operator: self.operator,
             name: self.name,
             tokens,
+            logouts: Logouts::default(),
             hosts,
             tasks: Tasks::default(),
         }))

@@ -4,33 +4,50 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use axum::http::header::{AUTHORIZATION, COOKIE, ORIGIN, SET_COOKIE, WWW_AUTHENTICATE};
+use axum::http::header::{AUTHORIZATION, SET_COOKIE, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::html;
-use sha2::{Digest, Sha256};
 
 use crate::access::Access;
 use crate::admin::Site;
+use crate::cookies::Cookie;
 use crate::layout::Layout;
+use crate::middleware;
 use crate::tokens::{SESSION_LIFETIME, Tokens};
-use crate::{middleware, origin};
 
 const MAX_NAME_LEN: usize = 64;
 
 /// Authenticates a request by its bearer token or session cookie.
-pub(crate) fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Access> {
-    let values =
-        |name| request.headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let bearer = values(AUTHORIZATION).find_map(|value| {
+pub(crate) async fn access(site: &Site, tokens: &Tokens, request: &Parts) -> Option<Access> {
+    if let Some(access) = bearer_access(tokens, request) {
+        return Some(access);
+    }
+    let session = session(site, request)?;
+    let has_ended = site.logouts.has_ended(&site.operator, &session.cookie).await;
+    (!has_ended).then_some(session.access)
+}
+
+fn bearer_access(tokens: &Tokens, request: &Parts) -> Option<Access> {
+    request.headers.get_all(AUTHORIZATION).iter().find_map(|value| {
+        let value = String::from_utf8_lossy(value.as_bytes());
         let (_, token) = value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))?;
         tokens.bearer_access(token.trim())
-    });
-    let cookie_prefix = format!("{}=", cookie_name(site, request));
-    let now = site.operator.now();
-    let cookie_access =
-        |cookie: &str| tokens.session_access(&site.name, cookie.trim().strip_prefix(&cookie_prefix)?, now);
-    bearer.or_else(|| values(COOKIE).find_map(|cookies| cookies.split(';').find_map(cookie_access)))
+    })
+}
+
+/// A session that is correctly signed and has not expired. A logout may have ended it.
+struct Session {
+    cookie: String,
+    access: Access,
+}
+
+fn session(site: &Site, request: &Parts) -> Option<Session> {
+    let tokens = site.tokens.as_ref()?;
+    Cookie::session(site, request).values(request).into_iter().find_map(|cookie| {
+        let access = tokens.session_access(&site.name, &cookie, site.operator.now())?;
+        Some(Session { cookie, access })
+    })
 }
 
 /// Returns the login form instead of the requested page. A successful login redirects to that page.
@@ -68,7 +85,10 @@ pub(crate) async fn log_in(State(site): State<Arc<Site>>, request: Request) -> R
     let next = Some(field("next")).filter(|next| is_own_page(next)).unwrap_or("overview");
     let who: String = field("who").chars().take(MAX_NAME_LEN).collect();
     match tokens.find(field("token")).and_then(|token| token.session(&site.name, &who, site.operator.now())) {
-        Some(session) => with_cookie(&site, &head, &session, SESSION_LIFETIME.as_secs(), next),
+        Some(session) => {
+            let cookie = Cookie::session(&site, &head).set(&session, SESSION_LIFETIME.as_secs());
+            ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
+        }
         None => {
             tracing::warn!("admin login refused: invalid token");
             form(&site, next, true)
@@ -77,8 +97,11 @@ pub(crate) async fn log_in(State(site): State<Arc<Site>>, request: Request) -> R
 }
 
 pub(crate) async fn log_out(State(site): State<Arc<Site>>, request: Request) -> Response {
-    // An empty value with a lifetime of 0 seconds deletes the cookie.
-    with_cookie(&site, &request.into_parts().0, "", 0, "overview")
+    let (head, _) = request.into_parts();
+    if let Some(session) = session(&site, &head) {
+        site.logouts.end(&site.operator, &session.cookie).await;
+    }
+    ([(SET_COOKIE, Cookie::session(&site, &head).delete())], Redirect::to("overview")).into_response()
 }
 
 /// Returns whether `link` is a relative link to an admin page. This prevents an open redirect.
@@ -87,21 +110,4 @@ fn is_own_page(link: &str) -> bool {
     !page.is_empty()
         && page.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-')
         && link.bytes().all(|byte| byte.is_ascii_graphic())
-}
-
-/// Sets the session cookie and redirects. The cookie has no `Path`, so the browser limits it to the router's mount
-/// path.
-fn with_cookie(site: &Site, request: &Parts, value: &str, seconds: u64, next: &str) -> Response {
-    let is_https = request.headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:"));
-    let name = cookie_name(site, request);
-    let secure = if is_https { "; Secure" } else { "" };
-    let cookie = format!("{name}={value}; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}");
-    ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
-}
-
-/// Returns a cookie name that depends on store and host, so that two admin UIs on one machine do not overwrite each
-/// other's sessions.
-fn cookie_name(site: &Site, request: &Parts) -> String {
-    let hash = Sha256::digest([&site.name, origin::host(request).unwrap_or_default()].join("\0"));
-    hash.iter().take(4).fold("einmal-admin-".to_owned(), |name, byte| format!("{name}{byte:02x}"))
 }

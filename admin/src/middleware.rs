@@ -60,7 +60,7 @@ pub(crate) async fn check_origin(State(site): State<Arc<Site>>, request: Request
 /// requires one, so no page can skip authentication.
 pub(crate) async fn authenticate(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let (mut head, body) = request.into_parts();
-    let Some(access) = access(&site, &head) else {
+    let Some(access) = access(&site, &head).await else {
         return match site.tokens {
             Some(_) => login::prompt(&site, &head),
             None => Problem::forbidden("You have no access to this page.").page(&Layout::anonymous(&site)),
@@ -85,9 +85,9 @@ pub(crate) async fn authenticate(State(site): State<Arc<Site>>, request: Request
     }
 }
 
-fn access(site: &Site, request: &Parts) -> Option<Access> {
+async fn access(site: &Site, request: &Parts) -> Option<Access> {
     match &site.tokens {
-        Some(tokens) => login::access(site, tokens, request),
+        Some(tokens) => login::access(site, tokens, request).await,
         None => request.extensions.get().cloned(),
     }
 }

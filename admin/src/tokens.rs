@@ -1,7 +1,7 @@
 //! Access tokens, and the sessions that a login creates from them.
 //!
 //! A browser sends a host's cookies to all of its ports, so the cookie holds a signed, expiring session instead of
-//! the token. Sessions are stateless, and any process with the same token and store name accepts them.
+//! the token. Any process with the same token and store name accepts a session, unless it is one of the `logouts`.
 
 use std::fmt;
 use std::time::Duration;

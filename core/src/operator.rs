@@ -49,6 +49,7 @@ pub(crate) mod history;
 pub(crate) mod index;
 pub(crate) mod keys;
 mod listing;
+pub(crate) mod logouts;
 mod markers;
 pub(crate) mod originals;
 mod overview;

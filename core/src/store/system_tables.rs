@@ -8,6 +8,7 @@
 //! | queue | one row is | encoding |
 //! |---|---|---|
 //! | `einmal:audit` | an operator's action | JSON |
+//! | `einmal:logouts` | the hash of a session of the admin page that a logout has ended | JSON |
 //! | `einmal:watchers` | a request for worker reports | JSON `null` |
 //! | `einmal:reports` | the status of one worker | JSON |
 //! | `einmal:endpoints` | the status of the webhooks in wait mode and the HTTP routes of one process | JSON |
