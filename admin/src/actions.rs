@@ -8,11 +8,13 @@ pub(crate) mod queue_entry;
 pub(crate) mod retry_group;
 pub(crate) mod stop_redrive;
 
+use axum::Extension;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 
 use crate::context::RequestContext;
+use crate::notice::Notice;
 use crate::params::Params;
 use crate::text::{count, short_text};
 
@@ -67,15 +69,20 @@ impl Confirmation {
 
 /// Redirects to a page that reports the result, so that a reload does not repeat the action.
 fn redirect_with_notice(page: &str, params: Params, action: &str) -> Response {
-    Redirect::to(&params.with("did", action).link(page)).into_response()
+    redirect_with_counts(&params.link(page), action, Params::default())
 }
 
-/// Renders the notice for a redirect from [`redirect_with_notice`]. Anyone can craft such a link, so only known
-/// actions and numbers are read from it.
-pub(crate) fn notice(query: &Params) -> Markup {
-    let number = |name| query.number(name).ok().flatten().filter(|dead_letters| *dead_letters > 0);
+/// Like [`redirect_with_notice`], for a notice that includes numbers.
+fn redirect_with_counts(link: &str, action: &str, counts: Params) -> Response {
+    (Extension(Notice::new(link, counts.with("did", action))), Redirect::to(link)).into_response()
+}
+
+/// Renders the notice for a redirect from [`redirect_with_notice`]. A server on another port of this host can set its
+/// cookie too, so only known actions and numbers are read from it.
+pub(crate) fn notice(values: &Params) -> Markup {
+    let number = |name| values.number(name).ok().flatten().filter(|dead_letters| *dead_letters > 0);
     let dead_letters = count(number("n").unwrap_or_default(), "dead letter");
-    let text = match query.get("did").unwrap_or_default() {
+    let text = match values.get("did").unwrap_or_default() {
         "redrive" => {
             let all = [
                 number("n").map(|_| format!("The redrive of {dead_letters} is scheduled.")),

@@ -26,6 +26,8 @@ pub(crate) struct RequestContext {
     pub(crate) access: Access,
     pub(crate) query: Params,
     pub(crate) form: Params,
+    /// The result of the action that redirected to this page, if any.
+    pub(crate) notice: Params,
 }
 
 impl<S: Sync> FromRequestParts<S> for RequestContext {
@@ -75,7 +77,7 @@ impl RequestContext {
 
     /// Renders `body` as a full page. `tab` is the path of the navigation tab to highlight.
     pub(crate) fn page(&self, title: &str, tab: &str, body: &Markup) -> Response {
-        let body = html! { (crate::actions::notice(&self.query)) (body) };
+        let body = html! { (crate::actions::notice(&self.notice)) (body) };
         Layout::authenticated(&self.site, &self.access).page(title, tab, &body)
     }
 }

@@ -19,6 +19,10 @@ impl Cookie {
         Self::new("einmal-admin-", site, request)
     }
 
+    pub(crate) fn notice(site: &Site, request: &Parts) -> Self {
+        Self::new("einmal-notice-", site, request)
+    }
+
     /// The name depends on store and host, so that two admin UIs on one machine do not overwrite each other's cookies.
     fn new(prefix: &str, site: &Site, request: &Parts) -> Self {
         let hash = Sha256::digest([&site.name, origin::host(request).unwrap_or_default()].join("\0"));

@@ -52,6 +52,7 @@ mod layout;
 mod login;
 mod logouts;
 mod middleware;
+mod notice;
 mod origin;
 mod pages;
 mod params;

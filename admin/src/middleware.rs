@@ -14,6 +14,7 @@ use crate::access::Access;
 use crate::admin::Site;
 use crate::context::RequestContext;
 use crate::layout::Layout;
+use crate::notice::NoticeCookie;
 use crate::params::Params;
 use crate::problem::Problem;
 use crate::{login, origin};
@@ -71,14 +72,17 @@ pub(crate) async fn authenticate(State(site): State<Arc<Site>>, request: Request
         Err(problem) => return problem.page(&Layout::authenticated(&site, &access)),
     };
     let query = Params::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let notice = NoticeCookie::read(&site, &head, &query);
     head.extensions.insert(RequestContext {
         site: site.clone(),
         operator: site.operator.clone(),
         access: access.clone(),
         query,
         form,
+        notice: notice.values(),
     });
     let mut response = next.run(Request::from_parts(head, Body::empty())).await;
+    notice.update(&mut response);
     match response.extensions_mut().remove::<Problem>() {
         Some(problem) => problem.page(&Layout::authenticated(&site, &access)),
         None => response,

@@ -5,7 +5,7 @@ use einmal::__private::{describe_overtaken, parked_again};
 use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
 use maud::{Markup, html};
 
-use super::{Confirmation, redirect_with_notice};
+use super::{Confirmation, redirect_with_counts};
 use crate::components::with_progress;
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
@@ -199,18 +199,12 @@ async fn perform(context: RequestContext) -> PageResult {
             let started = operator.redrive(&selection, &options, &actor).await?;
             let planned = (selection.len() as u64).saturating_sub(started.resent + started.left);
             let counts = Params::new("n", planned.to_string()).with("resent", started.resent.to_string());
-            return Ok(redirect_with_notice(
-                "overview",
-                counts.with("left", started.left.to_string()),
-                "redrive",
-            ));
+            let counts = counts.with("left", started.left.to_string());
+            return Ok(redirect_with_counts("overview", "redrive", counts));
         }
     };
-    Ok(redirect_with_notice(
-        "letters",
-        params.only(&["archived"]).with("n", moved.to_string()),
-        action.name_and_label().0,
-    ))
+    let list = params.only(&["archived"]).link("letters");
+    Ok(redirect_with_counts(&list, action.name_and_label().0, Params::new("n", moved.to_string())))
 }
 
 /// Renders warnings about a selection that has several causes, or whose workers are paused.

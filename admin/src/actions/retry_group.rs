@@ -5,7 +5,7 @@ use einmal::operator::RetryAction;
 use maud::html;
 
 use super::queue_entry::RELAY_PAUSE;
-use super::{Confirmation, redirect_with_notice};
+use super::{Confirmation, redirect_with_counts};
 use crate::components::{cell, facts};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
@@ -77,8 +77,6 @@ pub(crate) async fn execute(context: RequestContext, action: RetryAction) -> Pag
     let (queue, group) = target(&context)?;
     check_destination(&context, queue, action).await?;
     let result = context.operator().change_retries(queue, Some(group), action, &actor).await?;
-    let params = Params::new("queue", queue)
-        .with("n", result.changed.to_string())
-        .with("left", result.skipped.to_string());
-    Ok(redirect_with_notice("queue", params, path(action)))
+    let counts = Params::new("n", result.changed.to_string()).with("left", result.skipped.to_string());
+    Ok(redirect_with_counts(&Params::new("queue", queue).link("queue"), path(action), counts))
 }

@@ -5,7 +5,7 @@ use einmal::operator::RedriveState;
 use einmal::store::State;
 use einmal::store::queue::{ListKind, QueueName};
 
-use crate::fixture::{Fixture, NAME, confirm, get, key, open, post, send};
+use crate::fixture::{Fixture, NAME, confirm, follow, get, key, open, post, send};
 
 #[tokio::test]
 async fn every_confirmation_names_the_store_and_has_a_reason_field() {
@@ -21,10 +21,9 @@ async fn every_confirmation_names_the_store_and_has_a_reason_field() {
 async fn dead_letters_can_be_archived_unarchived_and_deleted() {
     let fixture = Fixture::new().await;
     let router = fixture.router();
-    assert_eq!(
-        confirm(&router, "/move?action=archive", "").await.header("location"),
-        "letters?n=2&did=archive"
-    );
+    let archived = confirm(&router, "/move?action=archive", "").await;
+    assert_eq!(archived.header("location"), "letters");
+    follow(&router, &archived).await.assert_shows(&["Archived: 2 dead letters."]);
     confirm(&router, "/move?action=unarchive&archived=1&id=b", "").await;
     confirm(&router, "/move?action=delete&archived=1&reason=parked", "").await;
     assert_eq!([fixture.dead_letter_ids(false).await, fixture.dead_letter_ids(true).await], [["b"], ["a"]]);
@@ -53,10 +52,10 @@ async fn dead_letter_without_id_is_redriven_with_or_without_a_given_id() {
     fixture.add_dead_letter("nameless", "bad_id", &[]).await;
     assert!(send(&router, get("/letter?letter=nameless"), "").await.text.contains(r#"name="as_id""#));
     let path = "/move?action=redrive&letter=nameless";
-    assert!(confirm(&router, path, "").await.header("location").contains("n=1&resent=0&left=0"));
+    assert!(confirm(&router, path, "").await.header("set-cookie").contains("n=1&resent=0&left=0"));
     assert!(send(&router, get("/letters?reason=bad_id"), "").await.text.contains("redrive-group"));
     let under_id = confirm(&router, &format!("{path}&as_id=new"), "").await;
-    assert!(under_id.header("location").contains("n=1&resent=0&left=0"));
+    assert!(under_id.header("set-cookie").contains("n=1&resent=0&left=0"));
 }
 
 #[tokio::test]

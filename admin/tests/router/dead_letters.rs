@@ -276,7 +276,7 @@ async fn long_search_archive_and_delete_show_progress_and_then_their_result() {
         let by_another_user = send(&router, as_reader(get(&next.replace("/move", "/letters"))), "").await;
         assert_eq!(by_another_user.status, 200);
         fixture.faults.release();
-        assert!(send(&router, get(&next), "").await.header("location").contains("n=1100"));
+        assert!(send(&router, get(&next), "").await.header("set-cookie").contains("n=1100"));
     }
     assert_eq!(fixture.dead_letter_ids(true).await, ["old"]);
 }

@@ -173,6 +173,12 @@ pub(crate) async fn open(router: &Router, path: &str) -> Reply {
     page
 }
 
+/// Follows the redirect of an action, with the cookie that carries its notice.
+pub(crate) async fn follow(router: &Router, redirect: &Reply) -> Reply {
+    let (cookie, _) = redirect.header("set-cookie").split_once(';').unwrap();
+    send(router, get(&format!("/{}", redirect.header("location"))).header("cookie", cookie), "").await
+}
+
 impl Reply {
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())

@@ -13,5 +13,6 @@ mod payloads;
 mod projection;
 mod queues;
 mod reruns;
+mod results;
 mod sessions;
 mod waiting;

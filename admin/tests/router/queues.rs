@@ -11,7 +11,7 @@ use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
 use einmal::{Context, Delivery, Failure, MemoryStore, Position, Scope};
 use einmal_admin::Admin;
 
-use crate::fixture::{Fixture, NAME, READ_ONLY_TOKEN, TOKEN, as_reader, confirm, get, post, send};
+use crate::fixture::{Fixture, NAME, READ_ONLY_TOKEN, TOKEN, as_reader, confirm, follow, get, post, send};
 
 const QUEUE: &str = "/queue?queue=jobs%3Aemails";
 const DAY: Duration = Duration::from_secs(86_400);
@@ -66,7 +66,7 @@ async fn cancelled_job_never_runs_and_scheduled_job_runs_now() {
             assert_eq!(send(&router, as_reader(request), "").await.status, 403);
         }
         let done = confirm(&router, &path, "").await;
-        let page = send(&router, get(&format!("/{}", done.header("location"))), "").await.text;
+        let page = follow(&router, &done).await.text;
         assert!(page.contains(r#"id="notice""#) && page.contains("No messages."), "{page}");
     }
 
@@ -85,7 +85,7 @@ async fn cancelled_job_never_runs_and_scheduled_job_runs_now() {
 async fn click(router: &Router, list: &str, button: &str) -> String {
     let path = link(&send(router, get(list), "").await.text, button).unwrap();
     let done = confirm(router, &path, "").await;
-    send(router, get(&format!("/{}", done.header("location"))), "").await.text
+    follow(router, &done).await.text
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use einmal::operator::{Decision, Operator};
 use einmal::{DedupStore, MemoryStore};
 use einmal_test_support::hooks::{Hooked, Hooks};
 
-use crate::fixture::{Fixture, confirm, key, open};
+use crate::fixture::{Fixture, confirm, follow, key, open};
 
 #[tokio::test]
 async fn force_and_forget_warn_when_they_drop_a_request() {
@@ -32,7 +32,7 @@ async fn message_without_a_record_can_be_forced_and_forgotten() {
             let path = format!("/decide?scope=orders&id=expired&action={action}");
             let reply = confirm(&router, &path, "").await;
             assert_eq!(reply.status, 303);
-            let next = open(&router, &format!("/{}", reply.header("location"))).await;
+            let next = follow(&router, &reply).await;
             next.assert_shows(&["has no record", "The request was stored"]);
         }
     }
