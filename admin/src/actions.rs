@@ -13,6 +13,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 
+use crate::components::form_id_field;
 use crate::context::RequestContext;
 use crate::notice::Notice;
 use crate::params::Params;
@@ -51,6 +52,7 @@ impl Confirmation {
                 p.where { "In the store " strong { (short_text(&context.site.name)) } }
                 (self.effect)
                 input type="hidden" name="digest" value=(self.digest);
+                (form_id_field())
                 (self.fields)
                 label {
                     span { "Reason " small { "for the audit log" } }

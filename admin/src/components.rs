@@ -7,7 +7,7 @@ use einmal::DedupKey;
 use maud::{Markup, html};
 
 pub(crate) use self::pager::Pager;
-pub(crate) use self::progress::{Tasks, with_progress};
+pub(crate) use self::progress::{Tasks, form_id_field, run_once, with_progress};
 use crate::params::Params;
 use crate::text::short_text;
 

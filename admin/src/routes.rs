@@ -13,6 +13,8 @@ use einmal::operator::RetryAction;
 
 use crate::actions::{dead_letters, decide, pause, queue_entry, retry_group, stop_redrive};
 use crate::admin::Site;
+use crate::components::run_once;
+use crate::context::{PageResult, RequestContext};
 use crate::{login, middleware, pages};
 
 const STYLESHEET: &str =
@@ -34,15 +36,18 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/download", post(pages::content::download))
         // A GET shows the confirmation page, and only a POST performs the action.
         .route("/move", get(dead_letters::confirm).post(dead_letters::execute))
-        .route("/decide", get(decide::confirm).post(decide::execute))
-        .route("/pause", get(pause::confirm_pause).post(pause::pause))
-        .route("/resume", get(pause::confirm_resume).post(pause::resume))
-        .route("/cancel", get(queue_entry::confirm_cancel).post(queue_entry::cancel))
-        .route("/run-now", get(queue_entry::confirm_run_now).post(queue_entry::run_now))
-        .route("/dead-letter", get(queue_entry::confirm_dead_letter).post(queue_entry::dead_letter))
+        .route("/decide", get(decide::confirm).merge(post_once(decide::execute)))
+        .route("/pause", get(pause::confirm_pause).merge(post_once(pause::pause)))
+        .route("/resume", get(pause::confirm_resume).merge(post_once(pause::resume)))
+        .route("/cancel", get(queue_entry::confirm_cancel).merge(post_once(queue_entry::cancel)))
+        .route("/run-now", get(queue_entry::confirm_run_now).merge(post_once(queue_entry::run_now)))
+        .route(
+            "/dead-letter",
+            get(queue_entry::confirm_dead_letter).merge(post_once(queue_entry::dead_letter)),
+        )
         .route("/retry-group", group_action(RetryAction::RetryNow))
         .route("/dead-letter-group", group_action(RetryAction::DeadLetter))
-        .route("/stop", get(stop_redrive::confirm).post(stop_redrive::execute))
+        .route("/stop", get(stop_redrive::confirm).merge(post_once(stop_redrive::execute)))
         .route_layer(from_fn_with_state(site.clone(), middleware::authenticate))
         // The routes below need no login.
         .route("/", get(to_overview))
@@ -57,7 +62,17 @@ pub(crate) fn router(site: Site) -> Router {
 
 fn group_action(action: RetryAction) -> MethodRouter<Arc<Site>> {
     get(move |context| retry_group::confirm(context, action))
-        .post(move |context| retry_group::execute(context, action))
+        .merge(post_once(move |context| retry_group::execute(context, action)))
+}
+
+/// Routes the POST of an action, so that a double click performs it once.
+fn post_once<F>(
+    execute: impl FnOnce(RequestContext) -> F + Clone + Send + Sync + 'static,
+) -> MethodRouter<Arc<Site>>
+where
+    F: Future<Output = PageResult> + Send + 'static,
+{
+    post(move |context: RequestContext| run_once(context, execute))
 }
 
 fn asset(kind: &'static str, content: &'static str) -> MethodRouter<Arc<Site>> {

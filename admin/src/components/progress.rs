@@ -1,17 +1,23 @@
 //! The progress page of a request that works through many dead letters. The request continues in the background, and
 //! the page reloads with a `task` parameter until it can show the request's response.
+//!
+//! A confirmed action runs as such a task too. A double click makes the browser abandon its first request and send the
+//! form again, so the action must outlive its request, and the second request must get its result.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use axum::body::{Body, Bytes, to_bytes};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use einmal::operator::Progress;
-use maud::html;
+use maud::{Markup, html};
+use sha2::{Digest, Sha256};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 use crate::access::Access;
 use crate::context::{PageResult, RequestContext};
@@ -22,10 +28,12 @@ use crate::text::number;
 const WAIT: Duration = Duration::from_secs(1);
 /// With fewer dead letters, there are too few steps to show.
 const MIN_TOTAL: u64 = 1000;
-/// Limits the responses that are kept for closed tabs. A task that is forgotten still finishes.
+/// Limits the responses that are kept for closed tabs and repeated forms. A task that is forgotten still finishes.
 const MAX_TASKS: usize = 64;
+/// The form field whose random value tells a repeated form from a new one.
+const FORM_ID: &str = "form_id";
 
-/// The requests whose progress has been shown, most recently shown last.
+/// The submitted forms, and the requests whose progress has been shown. The most recent is last.
 #[derive(Default)]
 pub(crate) struct Tasks(Mutex<VecDeque<Arc<Task>>>);
 
@@ -34,31 +42,73 @@ impl Tasks {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A response is rendered for one user's permissions, so nobody else may fetch it.
-    fn find(&self, id: &str, access: &Access) -> Option<Arc<Task>> {
-        self.lock().iter().find(|task| task.id == id && task.access == *access).cloned()
+    /// Returns the task that the request repeats or reloads, or else starts one. An unknown form is accepted, because
+    /// it may come from another replica, or from before a restart.
+    fn find_or_spawn<F>(
+        &self,
+        context: &RequestContext,
+        respond: impl FnOnce(RequestContext) -> F,
+    ) -> Arc<Task>
+    where
+        F: Future<Output = PageResult> + Send + 'static,
+    {
+        let submission = submission_id(context);
+        let wanted = submission.as_deref().or_else(|| context.query.get("task"));
+        // The lock is held until a new task is listed, so that two concurrent requests start only one.
+        let mut tasks = self.lock();
+        if let Some(task) =
+            tasks.iter().find(|task| wanted.is_some_and(|id| task.matches(id, &context.access)))
+        {
+            return Arc::clone(task);
+        }
+        let task = Task::spawn(context.clone(), submission, respond);
+        if task.is_submission {
+            push(&mut tasks, &task);
+        }
+        task
     }
 
     fn keep(&self, task: &Arc<Task>) {
-        let mut tasks = self.lock();
-        tasks.retain(|other| other.id != task.id);
-        if tasks.len() == MAX_TASKS {
-            tasks.pop_front();
+        push(&mut self.lock(), task);
+    }
+
+    /// Waits for the task's response. It is safe to cancel.
+    async fn response(&self, task: &Arc<Task>) -> PageResult {
+        let result = task.response().await;
+        // An action that failed is forgotten too, so that its form can be sent again.
+        if !task.is_submission || result.is_err() {
+            self.lock().retain(|other| !Arc::ptr_eq(other, task));
         }
-        tasks.push_back(Arc::clone(task));
+        result
     }
 }
+
+fn push(tasks: &mut VecDeque<Arc<Task>>, task: &Arc<Task>) {
+    tasks.retain(|other| !Arc::ptr_eq(other, task));
+    if tasks.len() == MAX_TASKS {
+        tasks.pop_front();
+    }
+    tasks.push_back(Arc::clone(task));
+}
+
+/// A response that can be sent more than once.
+type BufferedResult = Result<Response<Bytes>, Problem>;
 
 struct Task {
     id: String,
     access: Access,
+    is_submission: bool,
     progress: watch::Receiver<Option<Progress>>,
-    /// `None` once the response has been taken.
-    work: tokio::sync::Mutex<Option<JoinHandle<PageResult>>>,
+    /// `None` while the task is running.
+    result: watch::Receiver<Option<BufferedResult>>,
 }
 
 impl Task {
-    fn spawn<F>(mut context: RequestContext, respond: impl FnOnce(RequestContext) -> F) -> Arc<Self>
+    fn spawn<F>(
+        mut context: RequestContext,
+        submission: Option<String>,
+        respond: impl FnOnce(RequestContext) -> F,
+    ) -> Arc<Self>
     where
         F: Future<Output = PageResult> + Send + 'static,
     {
@@ -70,24 +120,72 @@ impl Task {
                 sender.send_replace(Some(step));
             }
         });
-        let id = format!("{:x}", RandomState::new().hash_one(&access.who));
-        Arc::new(Self { id, access, progress, work: Some(tokio::spawn(respond(context))).into() })
+        let (result_sender, result) = watch::channel(None);
+        let work = Box::pin(respond(context));
+        tokio::spawn(async move {
+            let buffered = buffer(work.await).await;
+            result_sender.send_replace(Some(buffered));
+        });
+        let is_submission = submission.is_some();
+        let id = submission.unwrap_or_else(random_id);
+        Arc::new(Self { id, access, is_submission, progress, result })
     }
 
-    /// Waits for the response. It is safe to cancel.
+    /// A response is rendered for one user's permissions, so nobody else may fetch it.
+    fn matches(&self, id: &str, access: &Access) -> bool {
+        self.id == id && self.access == *access
+    }
+
     async fn response(&self) -> PageResult {
-        let mut work = self.work.lock().await;
-        let result =
-            work.as_mut().ok_or_else(|| Problem::missing("The result was shown in another tab."))?.await;
-        *work = None;
-        result.map_err(|_| {
-            Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "Interrupted", "The action did not finish.")
-        })?
+        let mut receiver = self.result.clone();
+        let finished = receiver.wait_for(Option::is_some).await.ok().and_then(|result| (*result).clone());
+        let response = finished.unwrap_or_else(|| Err(interrupted()))?;
+        Ok(response.map(Body::from))
     }
 }
 
-/// Returns the response of `respond`, or its progress if it takes long. A browser that disconnects does not cancel it.
-/// The progress page reloads with a GET of the same path, whose handler must call this function too.
+async fn buffer(result: PageResult) -> BufferedResult {
+    let (head, body) = result?.into_parts();
+    let bytes = to_bytes(body, usize::MAX).await.map_err(|_| interrupted())?;
+    Ok(Response::from_parts(head, bytes))
+}
+
+fn interrupted() -> Problem {
+    Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "Interrupted", "The action did not finish.")
+}
+
+fn random_id() -> String {
+    format!("{:x}", RandomState::new().hash_one(0_u8))
+}
+
+/// Renders the hidden field that lets [`Tasks`] recognize a form that is sent twice.
+pub(crate) fn form_id_field() -> Markup {
+    html! { input type="hidden" name=(FORM_ID) value=(random_id()); }
+}
+
+/// Identifies a submitted form by all of its values, so that a corrected form does not count as a repeated one.
+fn submission_id(context: &RequestContext) -> Option<String> {
+    context.form.get(FORM_ID)?;
+    let values = format!("{} {}", context.query.link(""), context.form.link(""));
+    Some(BASE64.encode(Sha256::digest(values)))
+}
+
+/// Performs an action, or returns its first result if its form was sent before. A browser that disconnects does not
+/// cancel it.
+pub(crate) async fn run_once<F>(
+    context: RequestContext,
+    respond: impl FnOnce(RequestContext) -> F,
+) -> PageResult
+where
+    F: Future<Output = PageResult> + Send + 'static,
+{
+    let tasks = &context.site.tasks;
+    let task = tasks.find_or_spawn(&context, respond);
+    tasks.response(&task).await
+}
+
+/// Like [`run_once`], but returns the progress of `respond` if it takes long. The progress page reloads with a GET of
+/// the same path, whose handler must call this function too.
 pub(crate) async fn with_progress<F>(
     context: RequestContext,
     respond: impl FnOnce(RequestContext) -> F,
@@ -96,11 +194,9 @@ where
     F: Future<Output = PageResult> + Send + 'static,
 {
     let tasks = &context.site.tasks;
-    let running = context.query.get("task").and_then(|id| tasks.find(id, &context.access));
-    let task = running.unwrap_or_else(|| Task::spawn(context.clone(), respond));
+    let task = tasks.find_or_spawn(&context, respond);
     loop {
-        if let Ok(response) = tokio::time::timeout(WAIT, task.response()).await {
-            tasks.lock().retain(|other| other.id != task.id);
+        if let Ok(response) = tokio::time::timeout(WAIT, tasks.response(&task)).await {
             return response;
         }
         // The task may be waiting for an index that another request is building.

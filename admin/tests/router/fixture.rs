@@ -219,7 +219,8 @@ impl Reply {
             rest.split('"').next().unwrap().replace("&amp;", "&")
         };
         let (path, digest) = (after(r#"narrow" method="post" action=""#), after(r#"name="digest" value=""#));
-        (format!("/{path}"), format!("digest={digest}&why=it+is+fixed"))
+        let form_id = after(r#"name="form_id" value=""#);
+        (format!("/{path}"), format!("digest={digest}&form_id={form_id}&why=it+is+fixed"))
     }
 }
 
