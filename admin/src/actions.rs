@@ -87,7 +87,8 @@ pub(crate) fn notice(values: &Params) -> Markup {
     let text = match values.get("did").unwrap_or_default() {
         "redrive" => {
             let all = [
-                number("n").map(|_| format!("The redrive of {dead_letters} is scheduled.")),
+                // The notice is not refreshed, so it says nothing about the redrive's state.
+                number("n").map(|_| format!("You requested a redrive of {dead_letters}.")),
                 number("resent").map(|resent| format!("Sent again: {}.", count(resent, "dead letter"))),
                 number("left").map(|left| format!("Not redriven: {}.", count(left, "dead letter"))),
             ];

@@ -1,4 +1,5 @@
-//! The overview page: alerts and workers first, then the dead letters by error and the charts. `live.js` polls it.
+//! The overview page: redrives, alerts and workers first, then the dead letters by error and the charts. `live.js`
+//! polls it.
 
 mod activity;
 mod alerts;
@@ -56,7 +57,9 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
             p.buttons { span #stale role="status" {} button.link #auto-refresh hidden { "Turn off auto-refresh" } }
         }
         #live {
+            (redrives::in_progress(&context, &redrives, &pauses))
             #alerts {
+                (alerts::last_redrive(&redrives, operator.now()))
                 (alerts::pauses(&context, &pauses, &redrives, known_status))
                 @if let Some(status) = known_status { (alerts::workers(status, operator.now())) }
                 @if let Some(projection) = projection.as_ref().filter(|projection| !projection.fits()) {
@@ -65,7 +68,6 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                     }
                 }
                 (alerts::queues(&overview.queues, &paused))
-                (alerts::last_redrive(&redrives, operator.now()))
             }
             (figures(&overview, reports))
             section.card #workers {
@@ -73,7 +75,6 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 (section(&context, &status, |status| workers::render(&context, status, &pauses, &overview.queues)))
             }
             @if let Some(status) = known_status { (endpoints::render(status, &pauses)) }
-            (redrives::in_progress(&context, &redrives, &pauses))
             section.card #errors {
                 .heading { h2 { "Dead letters by error" } (activity::periods(query, period, "errors")) }
                 @if let Some(progress) = operator.indexing().filter(|_| groups.is_none()) { p { (progress) } }

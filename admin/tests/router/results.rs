@@ -78,3 +78,22 @@ async fn form_of_another_replica_is_accepted_and_can_be_sent_again_after_a_failu
     assert_eq!(send(&replica, post(&path), &body).await.status, 303);
     assert!(fixture.dead_letter_ids(false).await.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn overview_begins_with_the_current_state_of_a_redrive() {
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    let started = confirm(&router, "/move?action=redrive", "").await;
+    let reload = format!("/{}", started.header("location"));
+    let page = open(&router, &reload).await;
+    assert!(!page.text.contains(NOTICE));
+    let (before_alerts, _) = page.text.split_once(r#"id="alerts""#).unwrap();
+    assert!(before_alerts.contains("<progress"), "{}", page.text);
+
+    for redrive in fixture.operator.redrives().await.unwrap() {
+        confirm(&router, &format!("/stop?redrive={}", redrive.id), "").await;
+    }
+    let page = open(&router, &reload).await;
+    assert!(!page.text.contains("<progress"), "{}", page.text);
+    assert!(page.after("data-alert=").starts_with(r#""redrive""#), "{}", page.text);
+}
