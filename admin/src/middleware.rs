@@ -14,6 +14,7 @@ use crate::access::Access;
 use crate::admin::Site;
 use crate::context::RequestContext;
 use crate::layout::Layout;
+use crate::notice::NoticeCookie;
 use crate::params::Params;
 use crate::problem::Problem;
 use crate::{login, origin};
@@ -60,7 +61,7 @@ pub(crate) async fn check_origin(State(site): State<Arc<Site>>, request: Request
 /// requires one, so no page can skip authentication.
 pub(crate) async fn authenticate(State(site): State<Arc<Site>>, request: Request, next: Next) -> Response {
     let (mut head, body) = request.into_parts();
-    let Some(access) = access(&site, &head) else {
+    let Some(access) = access(&site, &head).await else {
         return match site.tokens {
             Some(_) => login::prompt(&site, &head),
             None => Problem::forbidden("You have no access to this page.").page(&Layout::anonymous(&site)),
@@ -71,23 +72,26 @@ pub(crate) async fn authenticate(State(site): State<Arc<Site>>, request: Request
         Err(problem) => return problem.page(&Layout::authenticated(&site, &access)),
     };
     let query = Params::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let notice = NoticeCookie::read(&site, &head, &query);
     head.extensions.insert(RequestContext {
         site: site.clone(),
         operator: site.operator.clone(),
         access: access.clone(),
         query,
         form,
+        notice: notice.values(),
     });
     let mut response = next.run(Request::from_parts(head, Body::empty())).await;
+    notice.update(&mut response);
     match response.extensions_mut().remove::<Problem>() {
         Some(problem) => problem.page(&Layout::authenticated(&site, &access)),
         None => response,
     }
 }
 
-fn access(site: &Site, request: &Parts) -> Option<Access> {
+async fn access(site: &Site, request: &Parts) -> Option<Access> {
     match &site.tokens {
-        Some(tokens) => login::access(site, tokens, request),
+        Some(tokens) => login::access(site, tokens, request).await,
         None => request.extensions.get().cloned(),
     }
 }
