@@ -210,6 +210,23 @@ async fn open_publisher(broker: &Broker) -> Result<Wire, BrokerError> {
     Ok(wire)
 }
 
+/// Names the parts of `message` that lapin can't parse, without their content.
+fn diagnose(message: &RawMessage, properties: &Properties) -> String {
+    let mut names = properties.unreadable();
+    for (name, bytes) in [("exchange", &message.exchange), ("routing_key", &message.routing_key)] {
+        if std::str::from_utf8(bytes).is_err() {
+            names.push(name);
+        }
+    }
+    if names.is_empty() {
+        return "the client can't read the message's properties, which may exceed `frame_max`".to_owned();
+    }
+    format!(
+        "the client can't read the message's `{}`: names and short strings must be UTF-8",
+        names.join("`, `")
+    )
+}
+
 /// Publishes a message unchanged except for Einmal's headers, and waits for the confirm.
 async fn publish(
     wire: &mut Wire,
@@ -224,7 +241,9 @@ async fn publish(
     let lengths = [exchange, routing_key].map(|name| name.len().to_be_bytes());
     let raw = [lengths.as_flattened(), exchange, routing_key, &properties.join(), body].concat();
     let delivery = Delivery::new(Position::in_queue(Arc::clone(queue)), Some(Bytes::from(raw)));
-    let dead_letter = DeadLetter::from_message(delivery, DeadLetterReason::Unreadable, SystemClock.wall());
+    let mut dead_letter =
+        DeadLetter::from_message(delivery, DeadLetterReason::Unreadable, SystemClock.wall());
+    dead_letter.last_error = Some(diagnose(message, &properties));
     let headers = dead_letter.headers();
     let mut extra_headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
     extra_headers.extend([(EXCHANGE, &**exchange), (ROUTING_KEY, &**routing_key)]);

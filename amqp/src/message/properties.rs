@@ -29,6 +29,23 @@ const WIRE_TYPES: [WireType; 14] = {
         ShortString,
     ]
 };
+/// The name of each property, in protocol order.
+const NAMES: [&str; WIRE_TYPES.len()] = [
+    "content_type",
+    "content_encoding",
+    "headers",
+    "delivery_mode",
+    "priority",
+    "correlation_id",
+    "reply_to",
+    "expiration",
+    "message_id",
+    "timestamp",
+    "type",
+    "user_id",
+    "app_id",
+    "cluster_id",
+];
 // The indexes of some properties in `WIRE_TYPES`.
 const HEADERS: usize = 2;
 const DELIVERY_MODE: usize = 3;
@@ -152,16 +169,27 @@ impl Properties {
         self
     }
 
+    /// Returns the names of the properties that lapin can't parse.
+    pub(crate) fn unreadable(&self) -> Vec<&'static str> {
+        let is_readable = |bytes: &[u8], kind| match kind {
+            WireType::ShortString => std::str::from_utf8(bytes).is_ok(),
+            WireType::Table => is_table(bytes),
+            WireType::Octet | WireType::Timestamp => true,
+        };
+        let all = self.0.iter().zip(WIRE_TYPES).zip(NAMES);
+        all.filter(|((value, kind), _)| value.as_deref().is_some_and(|bytes| !is_readable(bytes, *kind)))
+            .map(|(_, name)| name)
+            .collect()
+    }
+
     /// Converts to lapin's properties, leaving out each property and header that lapin can't parse.
     pub(crate) fn readable(mut self) -> BasicProperties {
-        let is_table =
-            |fields: &&[u8]| parse_field_table(&*[&encoded_length(fields), *fields].concat()).is_ok();
         for (value, kind) in self.0.iter_mut().zip(WIRE_TYPES) {
             *value = value.take().and_then(|bytes| match kind {
                 WireType::ShortString => std::str::from_utf8(&bytes).is_ok().then_some(bytes),
                 WireType::Table => {
                     let all = headers(&bytes)?.into_iter().map(|(_, all)| all);
-                    Some(all.filter(is_table).flatten().copied().collect())
+                    Some(all.filter(|field| is_table(field)).flatten().copied().collect())
                 }
                 WireType::Octet | WireType::Timestamp => Some(bytes),
             });
@@ -182,6 +210,11 @@ impl Properties {
                 .collect();
         }
     }
+}
+
+/// Returns whether lapin can parse `fields`, which are the content of a table.
+fn is_table(fields: &[u8]) -> bool {
+    parse_field_table(&*[&encoded_length(fields), fields].concat()).is_ok()
 }
 
 /// Returns the length of `bytes` as a four-byte prefix.

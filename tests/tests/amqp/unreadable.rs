@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use einmal::MemoryStore;
-use einmal_amqp::{AmqpConfig, AmqpWorker, DeadLetterQueue, Queues};
+use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
+use einmal_amqp::{AmqpCollector, AmqpConfig, AmqpWorker, DeadLetterQueue, Queues};
 use einmal_tests::amqp::{KINDS, Queue, declare};
 use einmal_tests::amqp_raw::{RawChannel, header, long, properties, short};
 use einmal_tests::kafka_worker::ids_of;
@@ -16,6 +17,7 @@ const NOT_UTF8: &[u8] = b"\xffcaf\xe9";
 // The indexes of AMQP's basic properties, in protocol order.
 const HEADERS: u8 = 2;
 const DELIVERY_MODE: u8 = 3;
+const CORRELATION_ID: u8 = 5;
 const MESSAGE_ID: u8 = 8;
 const TYPE: u8 = 10;
 
@@ -105,6 +107,8 @@ async fn unparsable_message_is_dead_lettered_byte_for_byte() {
             ];
             let einmal_headers =
                 einmal_headers.map(|(name, value)| header(name.as_bytes(), value.as_bytes()));
+            let property = ["`message_id`:", "`headers`:", "`headers`:", "`type`:"][number];
+            assert!(contains(&dead_letter, property.as_bytes()), "{number}: {dead_letter:?}");
             for header in headers.iter().chain(&einmal_headers) {
                 assert!(contains(&dead_letter, header), "{number}: {header:?} in {dead_letter:?}");
             }
@@ -199,4 +203,35 @@ async fn oversized_headers_and_a_non_utf8_routing_key_do_not_block_the_queue() {
     assert!(dead_letter.ends_with(&full(max)[6..]) && content == b"full");
     assert_eq!(raw.take(&queue.dead_letters()).unwrap().1, b"large");
     assert_only_parsable_left(&mut raw, &queue).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_with_a_binary_correlation_id_runs_once_after_an_import_and_a_redrive() {
+    let test = "message_with_a_binary_correlation_id";
+    let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
+    let mut raw = RawChannel::open(&queue.address).unwrap();
+    let message = properties(&[(CORRELATION_ID, short(NOT_UTF8)), (MESSAGE_ID, short(b"binary"))]);
+    raw.publish("", queue.name.as_bytes(), &message, b"order").unwrap();
+
+    let runs = Runs::default();
+    let store = MemoryStore::default();
+    let builder = queue.worker(queue.config()).unwrap().store_dead_letters();
+    let running = Running::start(builder.build(store.clone(), runs.counter()).unwrap());
+    queue.until_filled(&queue.dead_letters()).await.unwrap();
+
+    let operator = Operator::new(store);
+    let config = AmqpConfig::builder(&queue.address, queue.dead_letters()).build().unwrap();
+    let collector = AmqpCollector::open(config).await.unwrap();
+    let moved = collector.collect(&operator, None, |error| panic!("{error}")).await.unwrap();
+    assert_eq!(moved.stored, 1);
+    let filter = Filter { error: Some("`correlation_id`".to_owned()), ..Filter::default() };
+    let all = operator.select(&filter).await.unwrap();
+    assert_eq!(all.groups().len(), 1, "the dead letter does not name the property");
+
+    operator.redrive(&all, &RedriveOptions::default(), &Actor::new("ada", "imported")).await.unwrap();
+    running.until("the redrive", || Ok(running.worker().summary().ran_ok == 1)).await.unwrap();
+    queue.send(b"order".to_vec(), einmal_tests::amqp::properties("binary")).await.unwrap();
+    running.until("the duplicate", || Ok(running.worker().summary().duplicate == 1)).await.unwrap();
+    running.stop().await.unwrap();
+    assert_eq!(runs.count("binary"), 1);
 }

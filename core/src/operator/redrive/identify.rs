@@ -50,6 +50,8 @@ pub(super) async fn identify(
                 && delivery.payload().is_some()
         }
         "bad_id" | "conflict" | "tombstone" => is_own_message,
+        // The broker's client could not parse it. Its import has left out the properties that caused this.
+        "unreadable" => is_own_message && metadata.id.is_some(),
         _ => false,
     };
     if !can_identify {
