@@ -91,7 +91,7 @@ pub(crate) fn is_encoded_twice(value: &Value) -> bool {
     value.as_str().is_some_and(|text| text.starts_with('{'))
 }
 
-pub(crate) const REGISTRY_PREFIX: &str = "begins with a schema registry prefix";
+pub(crate) const REGISTRY_PREFIX: &str = "begins with a zero byte, which is a schema registry prefix, or a length as in the batches of Spring AMQP";
 
 /// Recognizes a payload's format by its first bytes. The text completes a sentence that starts with "it".
 pub(crate) fn detect_encoding(payload: &[u8]) -> Option<&'static str> {
@@ -121,6 +121,9 @@ fn describe_error(payload: &[u8], error: &serde_json::Error) -> String {
         Category::Eof => "its JSON is truncated",
         Category::Data if payload.starts_with(b"\"{") => DOUBLE_ENCODED,
         Category::Data => return mismatch::describe(message),
+        _ if !at_error.is_empty() && at_error.iter().all(|byte| *byte == 0) => {
+            "it ends with a NUL byte: its producer must not send the terminator of a C string"
+        }
         _ if at_error.starts_with(b"NaN") => "it has NaN, which is not valid JSON",
         _ if at_error.starts_with(b"Infinity") => "it has Infinity, which is not valid JSON",
         _ if at_error.starts_with(b"'") => "it has single quotes, but JSON requires double quotes",

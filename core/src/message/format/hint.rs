@@ -10,7 +10,8 @@ use crate::message::payload;
 
 const CLOUD_EVENTS: &str =
     "the message is in the structured mode of CloudEvents: add `.format(CloudEvents)` to the consumer";
-const REGISTRY: &str = "add `.format(registry)` to the consumer, where `registry` is a `SchemaRegistry`";
+const REGISTRY: &str =
+    "for a schema registry, add `.format(registry)` to the consumer, where `registry` is a `SchemaRegistry`";
 const DEBEZIUM: &str = "the message is a Debezium change event: add `.format(Debezium)` to the consumer";
 const CONNECT: &str = "the message has Kafka Connect's envelope: add `.format(KafkaConnect)` to the consumer";
 const S3: &str = "the message is an S3 notification: add `.format(S3Events)` to the consumer";
