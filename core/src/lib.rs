@@ -230,7 +230,8 @@ pub mod __private {
 #[doc(hidden)]
 pub mod json {
     pub use crate::message::fingerprint::Canonicalizer;
-    pub use crate::message::payload::{decoded, has_mark, hidden_json, read, without_mark};
+    pub use crate::message::payload::surrogates::repaired;
+    pub use crate::message::payload::{decoded, has_mark, hidden_json, read, unparsable, without_mark};
 }
 
 #[doc(hidden)]

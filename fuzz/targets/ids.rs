@@ -41,6 +41,10 @@ fn check(delivery: &Delivery) {
 
 /// The documented differences are that a byte order mark is skipped, and that an ID is a string or an integer.
 fn check_field(delivery: &Delivery, payload: &[u8], pointer: &str) {
+    // `serde_json` refuses half of a surrogate pair, which hides no ID.
+    if json::repaired(payload).is_some() {
+        return;
+    }
     let document = serde_json::from_slice::<Value>(json::without_mark(payload)).ok();
     let field = document.as_ref().and_then(|document| document.pointer(pointer));
     let expected = match field {

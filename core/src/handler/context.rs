@@ -146,14 +146,14 @@ impl Context {
     }
 
     /// Deserializes the payload from JSON, or the event's data if the consumer has a [format](crate::format). A leading
-    /// byte order mark is allowed.
+    /// byte order mark is allowed. Half of a UTF-16 surrogate pair, such as `\ud83d`, becomes U+FFFD.
     ///
     /// # Errors
     /// Returns a rejection if the payload is not JSON of this type, because a retry would not help. The reason names
     /// the problem, its location and the field's path, but none of the content.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         let json = self.0.delivery.json().map(AsRef::as_ref);
-        let read = if self.0.delivery.is_decoded() { payload::decoded(json) } else { payload::json(json) };
+        let read = payload::for_handler(json, self.0.delivery.is_decoded());
         read.map_err(|error| Failure::reject(with_hint(format!("{UNREADABLE}: {error}"), &self.0.delivery)))
     }
 

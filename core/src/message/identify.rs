@@ -13,6 +13,7 @@ mod no_id;
 mod normalize;
 mod payload_reader;
 mod qualify;
+mod repaired;
 mod rule;
 mod search;
 mod source;

@@ -9,6 +9,7 @@ use super::delivery::Delivery;
 use super::fingerprint::is_pointer;
 use super::format::{value_at, with_ordering_header};
 use super::payload::form::form_field;
+use super::payload::surrogates;
 use crate::error::InvalidSetting;
 
 /// A JSON pointer.
@@ -38,5 +39,28 @@ impl OrderField {
 pub fn string_or_number(value: &RawValue) -> Option<String> {
     let text = value.get();
     let is_number = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
-    if is_number { Some(text.to_owned()) } else { serde_json::from_str(text).ok() }
+    if is_number {
+        return Some(text.to_owned());
+    }
+    let repaired = surrogates::repaired(text.as_bytes());
+    serde_json::from_slice(repaired.as_deref().unwrap_or(text.as_bytes())).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::delivery::Position;
+
+    #[test]
+    fn half_an_emoji_hides_no_ordering_key() {
+        for (payload, expected) in [
+            (r#"{"text":"\ud83d","order":{"id":7}}"#, "7"),
+            (r#"{"\ud83d":1,"order":{"\udc00":2,"id":"7"}}"#, "7"),
+            (r#"{"order":{"id":"7\ud83d"}}"#, "7\u{fffd}"),
+        ] {
+            let delivery = Delivery::new(Position::in_queue("orders"), Some(payload.into()));
+            let ordered = OrderField("/order/id".into()).apply(delivery);
+            assert_eq!(ordered.ordering_key().unwrap(), expected, "{payload}");
+        }
+    }
 }

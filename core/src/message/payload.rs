@@ -5,6 +5,7 @@ pub(crate) mod form;
 mod lenient;
 mod mismatch;
 mod path;
+pub(crate) mod surrogates;
 
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -49,6 +50,15 @@ pub fn decoded<T: DeserializeOwned>(data: Option<&[u8]>) -> Result<T, String> {
     diagnosed(data, lenient::read)
 }
 
+/// Parses a payload, or the data of a decoded event, for a handler. Half of a surrogate pair becomes U+FFFD.
+pub(crate) fn for_handler<T: DeserializeOwned>(bytes: Option<&[u8]>, is_decoded: bool) -> Result<T, String> {
+    let read = if is_decoded { decoded::<T> } else { json::<T> };
+    read(bytes).or_else(|problem| match bytes.and_then(surrogates::repaired) {
+        Some(repaired) => read(Some(&repaired)),
+        None => Err(problem),
+    })
+}
+
 fn diagnosed<T>(payload: Option<&[u8]>, parse: fn(&[u8]) -> serde_json::Result<T>) -> Result<T, String> {
     let payload =
         without_mark(payload.ok_or("the message has no payload (it is a tombstone); see `Tombstones`")?);
@@ -75,6 +85,14 @@ pub fn hidden_json(payload: Option<&[u8]>) -> Option<String> {
     let looks_like_json =
         |bytes| detect_encoding(bytes).is_some() || without_mark(bytes).trim_ascii_start().starts_with(b"{");
     payload.is_none_or(looks_like_json).then(|| json::<IgnoredAny>(payload).err())?
+}
+
+/// Like [`hidden_json`], but also diagnoses an object whose strings, numbers or depth the parser refuses. Use this
+/// only for error messages, because stored IDs depend on the result of [`hidden_json`].
+#[must_use]
+pub fn unparsable(payload: Option<&[u8]>) -> Option<String> {
+    let object = payload.filter(|bytes| without_mark(bytes).trim_ascii_start().starts_with(b"{"));
+    hidden_json(payload).or_else(|| json::<Value>(Some(object?)).err())
 }
 
 /// Returns whether `payload` is a JSON object or array that ends too early. No setting can make it readable.
@@ -123,6 +141,9 @@ fn describe_error(payload: &[u8], error: &serde_json::Error) -> String {
         Category::Data => return mismatch::describe(message),
         _ if !at_error.is_empty() && at_error.iter().all(|byte| *byte == 0) => {
             "it ends with a NUL byte: its producer must not send the terminator of a C string"
+        }
+        _ if message.ends_with("hex escape") => {
+            "it has half of a UTF-16 surrogate pair, such as half an emoji"
         }
         _ if at_error.starts_with(b"NaN") => "it has NaN, which is not valid JSON",
         _ if at_error.starts_with(b"Infinity") => "it has Infinity, which is not valid JSON",

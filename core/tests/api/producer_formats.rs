@@ -263,3 +263,48 @@ fn explicit_default_retention_is_not_overridden() {
         [week, 2 * week]
     );
 }
+
+#[tokio::test]
+async fn message_with_half_an_emoji_runs_once() {
+    let payload = r#"{"id":"7","text":"a\ud83d","\udc00":1}"#;
+    let identify = Identify::new([IdSource::json_pointer("/id")]);
+    let handler = |context: Context| async move {
+        let order: serde_json::Value = context.json()?;
+        assert_eq!((context.key().id().as_str(), order["text"].as_str()), ("7", Some("a\u{fffd}")));
+        Ok::<_, Failure>(())
+    };
+    let plain = settings().identify(identify.clone());
+    let decoded = settings().identify(identify).format(einmal::format::JsonArray);
+    for (settings, payload) in [(plain, payload.to_owned()), (decoded, format!("[{payload}]"))] {
+        let idempotent = Idempotent::new(Arc::default(), handler, settings).unwrap();
+        for expected in ["ran", "duplicate"] {
+            assert_eq!(process(&idempotent, &message(&payload, &[])).await, expected, "{payload}");
+        }
+    }
+}
+
+#[test]
+fn half_an_emoji_changes_no_id_that_was_found_before() {
+    let payload = r#"{"id":"7","text":"\ud83d"}"#;
+    let chain = Identify::new([IdSource::json_pointer("/id"), IdSource::header("nr")]);
+    let with_header = message(payload, &[("nr", b"old")]);
+    assert_eq!(id(&chain, &with_header), "old");
+    let without_header = message(payload, &[]);
+    assert_eq!(id(&chain, &without_header), "7");
+    for policy in [MissingIdPolicy::Content, MissingIdPolicy::Position] {
+        assert_ne!(chain.clone().or(policy).identify(&without_header).unwrap().as_str(), "7");
+    }
+    // Strict mode has never used the header of such a message.
+    assert_eq!(id(&chain.strict_json(), &with_header), "7");
+
+    let undeclared = message(EVENT.replace("{}", r#""\ud83d""#), &[]);
+    assert_eq!(id(&Identify::default(), &undeclared), id(&Identify::default(), &message(EVENT, &[])));
+}
+
+#[test]
+fn id_with_half_an_emoji_is_refused_because_it_could_equal_another() {
+    for source in [IdSource::json_pointer("/id"), IdSource::json_fields(["/id"])] {
+        let error = id(&Identify::new([source]), &message(r#"{"id":"a\ud83d"}"#, &[]));
+        assert!(error.contains("half an emoji"), "{error}");
+    }
+}

@@ -17,6 +17,7 @@ mod meta;
 #[cfg(feature = "webhook-keys")]
 mod paypal;
 mod pubsub;
+pub(super) mod repaired_json;
 #[cfg(feature = "webhook-keys")]
 mod sendgrid;
 #[cfg(feature = "webhook-keys")]

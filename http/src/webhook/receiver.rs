@@ -401,7 +401,14 @@ async fn dead_letter_whole_body(
 ) -> Result<(), Problem> {
     let dead_letters = endpoint.dead_letters.as_ref().filter(|_| endpoint.mode.get() == Mode::Enforce);
     let dead_letters = dead_letters.ok_or_else(|| refuse(endpoint, tenant, Refused::Events))?;
-    let reason = DeadLetterReason::BadId(Refused::Events.to_string());
+    let body = whole.payload().map(AsRef::as_ref).unwrap_or_default();
+    // Lone surrogates have been ruled out as the cause.
+    let repaired = einmal::json::repaired(body);
+    let reason =
+        DeadLetterReason::BadId(match einmal::json::unparsable(Some(repaired.as_deref().unwrap_or(body))) {
+            Some(problem) => format!("{}, but the body can't be read: {problem}", Refused::Events),
+            None => Refused::Events.to_string(),
+        });
     publish(endpoint, &**dead_letters, DeadLetter::from_message(whole, reason, endpoint.clock.wall())).await
 }
 

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::events::Event;
-use super::providers::hides_member;
+use super::providers::{hides_member, repaired_json};
 use super::response::Answer;
 
 /// An incoming webhook request, as a [`Provider`](crate::webhook::Provider) sees it.
@@ -152,7 +152,8 @@ impl Webhook<'_> {
     /// Returns a top-level string member of a JSON body. For nested values and integers, use [`id_at`](Self::id_at).
     #[must_use]
     pub fn member(&self, name: &str) -> Option<String> {
-        let text = self.json()?.get(name)?.as_str()?.to_owned();
+        let text =
+            self.json()?.get(name)?.as_str().filter(|text| !repaired_json::may_be_repaired(text))?.to_owned();
         (!json::has_mark(self.body) || !hides_member()).then_some(text)
     }
 
@@ -161,11 +162,12 @@ impl Webhook<'_> {
     pub fn id_at(&self, pointer: &str) -> Option<String> {
         let value = self.json()?;
         let id = value.pointer(&format!("/{}", pointer.strip_prefix('/').unwrap_or(pointer)))?;
-        id.as_str().map(str::to_owned).or_else(|| (id.is_u64() || id.is_i64()).then(|| id.to_string()))
+        let text = id.as_str().filter(|text| !repaired_json::may_be_repaired(text));
+        text.map(str::to_owned).or_else(|| (id.is_u64() || id.is_i64()).then(|| id.to_string()))
     }
 
     pub(super) fn json(&self) -> Option<serde_json::Value> {
-        json::read(self.body).ok()
+        repaired_json::parse(self.body)
     }
 
     /// Checks the signature's timestamp, given in Unix seconds. `header` names the header that it came from, for the

@@ -7,6 +7,7 @@ mod conflicts;
 mod custom;
 #[cfg(feature = "webhook-fetch")]
 mod fetcher;
+mod half_an_emoji;
 mod harness;
 mod presets;
 #[cfg(feature = "webhook-keys")]

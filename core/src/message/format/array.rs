@@ -6,8 +6,8 @@ use std::fmt;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use serde::Deserializer;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::{Decoded, Event, Format, MAX_EVENTS};
@@ -116,8 +116,32 @@ fn child<'a>(parent: &'a RawValue, segment: &str) -> Option<&'a RawValue> {
         let index = segment.parse::<usize>().ok().filter(|index| index.to_string() == segment)?;
         return elements(parent, index.saturating_add(1))?.0.get(index).copied();
     }
-    let mut members: HashMap<String, &RawValue> = serde_json::from_str(parent.get()).ok()?;
-    members.remove(&segment.replace("~1", "/").replace("~0", "~"))
+    let mut members: HashMap<Name, &RawValue> = serde_json::from_str(parent.get()).ok()?;
+    members.remove(&Name(segment.replace("~1", "/").replace("~0", "~").into_bytes()))
+}
+
+/// The name of a member. It is read as bytes, because a string can't hold half of a surrogate pair.
+#[derive(PartialEq, Eq, Hash)]
+struct Name(Vec<u8>);
+
+impl<'de> Deserialize<'de> for Name {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_bytes(NameVisitor)
+    }
+}
+
+struct NameVisitor;
+
+impl Visitor<'_> for NameVisitor {
+    type Value = Name;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a name")
+    }
+
+    fn visit_bytes<E>(self, name: &[u8]) -> Result<Name, E> {
+        Ok(Name(name.to_vec()))
+    }
 }
 
 /// Returns the first `max` elements of `array`, and the number of the others.

@@ -11,6 +11,7 @@ use crate::message::delivery::Delivery;
 use crate::message::format::{EVENT_HEADER, Event};
 use crate::message::id::MessageId;
 use crate::message::payload;
+use crate::message::payload::surrogates::repaired_with;
 
 type IdResult = Result<Option<MessageId>, IdError>;
 
@@ -19,15 +20,7 @@ type IdResult = Result<Option<MessageId>, IdError>;
 pub(super) fn read(source: &IdSource, delivery: &Delivery, normalized: bool) -> Option<(IdResult, bool)> {
     let event = delivery.event()?;
     match (source, delivery.event_index()) {
-        _ if source.reads_json() => {
-            let mut is_of_event = false;
-            let found = source.read_pointers(normalized, |pointer| {
-                let (value, is_in_event) = member(delivery, event, pointer);
-                is_of_event |= is_in_event;
-                value
-            });
-            Some((found, is_of_event))
-        }
+        _ if source.reads_json() => Some(read_json(source, delivery, event, normalized, None)),
         (IdSource::CloudEvents, Some(_)) => {
             let is_cloud_event =
                 event.id().is_some_and(|id| id.starts_with("ce:") || id.starts_with("ce-sha256:"));
@@ -43,10 +36,34 @@ pub(super) fn read(source: &IdSource, delivery: &Delivery, normalized: bool) -> 
     }
 }
 
+/// Like [`read`], for a source that reads JSON. With a `replacement`, lone surrogates are replaced by it.
+pub(super) fn read_json(
+    source: &IdSource,
+    delivery: &Delivery,
+    event: &Event,
+    normalized: bool,
+    replacement: Option<&[u8; 6]>,
+) -> (IdResult, bool) {
+    let mut is_of_event = false;
+    let found = source.read_pointers(normalized, |pointer| {
+        let (value, is_in_event) = member(delivery, event, pointer, replacement);
+        is_of_event |= is_in_event;
+        value
+    });
+    (found, is_of_event)
+}
+
 /// Returns the value at `pointer`, and whether it was read from the event.
-fn member(delivery: &Delivery, event: &Event, pointer: &str) -> (IdResult, bool) {
+fn member(
+    delivery: &Delivery,
+    event: &Event,
+    pointer: &str,
+    replacement: Option<&[u8; 6]>,
+) -> (IdResult, bool) {
     let read = |in_event: bool| {
-        (at_pointer(if in_event { event.id_data() } else { delivery.original_json() }, pointer), in_event)
+        let json = if in_event { event.id_data() } else { delivery.original_json() };
+        let repaired = replacement.and_then(|replacement| repaired_with(json?, replacement)).map(Bytes::from);
+        (at_pointer(repaired.as_ref().or(json), pointer), in_event)
     };
     match read(delivery.event_index().is_some()) {
         (Ok(None), in_event) => read(!in_event),

@@ -4,6 +4,8 @@
 //! [unwrapped](normalize::unwrapped) delivery. Support for new sources and encodings must go into the second pass,
 //! because a message whose ID changed in an upgrade would run again.
 //!
+//! A message that still has no ID gets a [last search](super::repaired), if its JSON has half of a surrogate pair.
+//!
 //! A source that contains an incomplete ID ends the search. The next source could identify the message as a different
 //! operation, and a later duplicate with the complete ID would then run again.
 //!
@@ -38,7 +40,7 @@ pub(super) struct FoundId {
     /// Whether no header names the message. The ID may then be that of an entity, whose events differ only in their key.
     pub(super) is_only_in_payload: bool,
     /// Whether the ID belongs to a decoded event, as opposed to the whole message.
-    is_of_event: bool,
+    pub(super) is_of_event: bool,
 }
 
 impl FoundId {
@@ -66,12 +68,8 @@ impl Identify {
             return Ok(found);
         }
         let mut reader = PayloadReader::new(self.strict_json);
-        Ok(self.search(original, missing, &mut reader).await?.and_then(|mut found| {
-            // The first event needs a suffix too: the whole message may have failed before the format was added.
-            if let Some(index) = decoded::index_among_several(original).filter(|_| !found.is_of_event) {
-                found.id = qualify::with_event_index(&found.id, index)
-                    .map_err(|problem| NoId::Invalid { place: self.looked_in(), problem })?;
-            }
+        let found = self.search(original, missing, &mut reader).await?.and_then(|found| {
+            let mut found = self.with_event_index(found, original)?;
             found.skipped_payload =
                 found.skipped_payload.or(reader.skipped_payload.filter(|_| !found.is_from_payload));
             match found.skipped_payload {
@@ -80,7 +78,20 @@ impl Identify {
                 }
                 _ => Ok(found),
             }
+        });
+        Ok(found.or_else(|no_id| match self.find_in_repaired(original, &no_id) {
+            Some(found) => self.with_event_index(found, original),
+            None => Err(no_id),
         }))
+    }
+
+    fn with_event_index(&self, mut found: FoundId, original: &Delivery) -> Result<FoundId, NoId> {
+        // The first event needs a suffix too: the whole message may have failed before the format was added.
+        if let Some(index) = decoded::index_among_several(original).filter(|_| !found.is_of_event) {
+            found.id = qualify::with_event_index(&found.id, index)
+                .map_err(|problem| NoId::Invalid { place: self.looked_in(), problem })?;
+        }
+        Ok(found)
     }
 
     async fn search(
@@ -210,7 +221,7 @@ impl Identify {
     }
 
     /// Applies normalization, the retry count and the topic prefix to the ID that `source` returned.
-    fn qualify_id(
+    pub(super) fn qualify_id(
         &self,
         result: Result<Option<MessageId>, IdError>,
         source: &IdSource,
@@ -266,6 +277,9 @@ impl Identify {
                 Ok(value) if payload::is_encoded_twice(&value) => Some(payload::DOUBLE_ENCODED.to_owned()),
                 read => read.err(),
             }
+        } else if self.id_choices.is_some() && has_source(|source| matches!(source, IdSource::Custom(_))) {
+            // A webhook's provider looks for the ID in the parsed body.
+            payload::unparsable(bytes)
         } else if has_source(|source| matches!(source, IdSource::CloudEvents | IdSource::Custom(_))) {
             payload::hidden_json(bytes)
         } else {

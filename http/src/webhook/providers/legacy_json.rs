@@ -40,7 +40,7 @@ impl Provider {
 
     /// Verifies a webhook. If the body has a byte order mark and the check finds other IDs without its members,
     /// those fallback IDs are returned.
-    pub(in crate::webhook) async fn verify(
+    pub(super) async fn verify_with_fallback_ids(
         &self,
         webhook: &Webhook<'_>,
         clock: &dyn Clock,
