@@ -81,6 +81,8 @@ struct Run {
     key: DedupKey,
     began: Duration,
     time_limit: Duration,
+    /// Until this is set, the run waits for the database or the pool, and its handler holds no connection.
+    has_transaction: bool,
 }
 
 #[derive(Debug)]
@@ -292,10 +294,18 @@ impl TxCapacity {
     /// Describes the handler that has run longest, as the end of a health reason. It can belong to any consumer.
     pub(crate) fn describe_oldest_run(&self, now: Duration) -> Option<IssueText> {
         let state = self.state();
-        let Run { key, began, time_limit } = state.runs.values().min_by_key(|run| run.began)?;
+        let runs = state.runs.values().filter(|run| run.has_transaction);
+        let Run { key, began, time_limit, .. } = runs.min_by_key(|run| run.began)?;
         let seconds = now.saturating_sub(*began).as_secs();
         let handler = IssueText::from(". The oldest handler").then_detail(format_args!(", for {key},"));
         Some(handler.then(format!(" has run for {seconds} s, and its `time_limit` is {time_limit:?}")))
+    }
+
+    /// Returns whether most slots belong to runs that still wait for their transactions to begin.
+    pub(crate) fn is_mostly_beginning(&self) -> bool {
+        let state = self.state();
+        let beginning = state.runs.values().filter(|run| !run.has_transaction).count();
+        beginning * 2 > state.holders.len()
     }
 
     /// Records that the connections of these slots have probably gone silent.
@@ -452,7 +462,15 @@ impl TxSlot {
 
     /// Records which handler uses this slot. A batch is named by its first message.
     pub(crate) fn record_run(&self, key: &DedupKey, began: Duration, time_limit: Duration) {
-        self.capacity.state().runs.insert(self.ticket, Run { key: key.clone(), began, time_limit });
+        let run = Run { key: key.clone(), began, time_limit, has_transaction: false };
+        self.capacity.state().runs.insert(self.ticket, run);
+    }
+
+    /// Records that the transaction of this slot's run has begun.
+    pub(crate) fn record_transaction(&self) {
+        if let Some(run) = self.capacity.state().runs.get_mut(&self.ticket) {
+            run.has_transaction = true;
+        }
     }
 
     pub(crate) fn has_waiters(&self) -> bool {

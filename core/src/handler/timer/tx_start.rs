@@ -130,6 +130,9 @@ impl<'a> AttemptTimer<'a> {
 
         // 3. Check the message again, because even a run with a slot waits if the rest of the program holds the pool.
         let has_transaction = matches!(begun, Some(Ok(_)));
+        if has_transaction && let Some(slot) = self.slot() {
+            slot.record_transaction();
+        }
         self.check_after_wait(contexts, has_transaction).map_err(deny)?;
         self.resume(elapsed);
         begun.unwrap_or_else(|| Err(timeout_error(deadline)))

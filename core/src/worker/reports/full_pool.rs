@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::activity::Wait;
 use crate::flow::Flow;
 use crate::health::{IssueKind, IssueText};
+use crate::store::tx_capacity::TxCapacity;
 use crate::worker::Shared;
 
 /// A transaction is slow once it has been seen for this long.
@@ -17,6 +19,9 @@ const SLOW_AFTER: Duration = Duration::from_secs(2);
 const REPORT_AFTER_CHECKS: u32 = 5;
 /// This spans the gaps in which slow transactions end and the next ones begin.
 const CLEAR_AFTER: Duration = Duration::from_secs(10);
+
+const WAITS_FOR_DATABASE: &str = "messages wait for the connection pool, because the running ones wait for the \
+    database or for a connection: check the database, and what else uses the pool";
 
 #[derive(Default)]
 pub(super) struct FullPool {
@@ -35,6 +40,7 @@ struct Incident {
     last_at: Duration,
     held: usize,
     connections: usize,
+    waits_for_database: bool,
 }
 
 impl FullPool {
@@ -62,8 +68,11 @@ impl FullPool {
                 .then(": restart the process to retry them sooner"),
             );
         }
-        let Incident { held, connections, .. } =
+        let Incident { held, connections, waits_for_database, .. } =
             self.incident.as_ref().filter(|incident| incident.checks >= REPORT_AFTER_CHECKS)?;
+        if *waits_for_database {
+            return Some(WAITS_FOR_DATABASE.into());
+        }
         let reason = format!(
             "messages wait for the connection pool, because handlers hold {held} of its {connections} connections, \
              which is all that they may use"
@@ -92,7 +101,8 @@ impl FullPool {
                 ((now >= self.silence_began_at + CLEAR_AFTER).then_some(now), None);
         } else if let Some(connections) = usage.exhausted_size.filter(|_| slow * 2 > held) {
             let checks = self.incident.as_ref().map_or(1, |incident| incident.checks.saturating_add(1));
-            self.incident = Some(Incident { checks, last_at: now, held, connections });
+            let waits_for_database = waits_for_database(flow);
+            self.incident = Some(Incident { checks, last_at: now, held, connections, waits_for_database });
         }
     }
 }
@@ -101,7 +111,20 @@ fn oldest_run(flow: &Flow, now: Duration) -> Option<IssueText> {
     flow.tx.capacity.get()?.describe_oldest_run(now)
 }
 
+/// Returns whether the slots are taken for a reason that no handler can fix.
+fn waits_for_database(flow: &Flow) -> bool {
+    flow.client.store.is_unavailable() || flow.tx.capacity.get().is_some_and(TxCapacity::is_mostly_beginning)
+}
+
+/// Explains why a message has long waited for a connection.
+pub(super) fn describe_wait(flow: &Flow, now: Duration) -> IssueText {
+    if waits_for_database(flow) {
+        return WAITS_FOR_DATABASE.into();
+    }
+    IssueText::from(Wait::Connection.describe()).then(slow_handler(flow, now))
+}
+
 /// Returns the end of a reason about a full pool. A larger pool is no remedy, because handlers that hang fill any pool.
-pub(super) fn slow_handler(flow: &Flow, now: Duration) -> IssueText {
+fn slow_handler(flow: &Flow, now: Duration) -> IssueText {
     oldest_run(flow, now).map(|run| run.then(": find the call that it waits for")).unwrap_or_default()
 }

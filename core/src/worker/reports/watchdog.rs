@@ -93,12 +93,11 @@ impl<'a> Watchdog<'a> {
         let (since, wait) = self.shared.flow.client.activity.oldest_wait()?;
         let waited = now.saturating_sub(since);
         (waited >= STALL_AFTER).then(|| {
-            let reason =
-                IssueText::from(format!("no progress for {} s: {}", waited.as_secs(), wait.describe()));
+            let reason = IssueText::from(format!("no progress for {} s: ", waited.as_secs()));
             if wait == Wait::Connection {
-                reason.then(full_pool::slow_handler(&self.shared.flow, now))
+                reason.then(full_pool::describe_wait(&self.shared.flow, now))
             } else {
-                reason
+                reason.then(wait.describe())
             }
         })
     }

@@ -131,6 +131,23 @@ async fn hanging_handler_is_named_with_its_age_and_time_limit() {
 }
 
 #[tokio::test]
+async fn no_handler_is_blamed_while_its_transaction_has_not_begun() {
+    let pool = Pool::new(1);
+    let policy = Policy::builder().time_limit(300 * SECOND).build().unwrap();
+    let mut running = pool.start(pool.builder(Lanes::None).policy(policy));
+    pool.probe.gates.close("insert first0");
+    for prefix in ["first", "waiting"] {
+        push_many(&mut running, prefix, 1, 1);
+        run_until_idle().await;
+    }
+    pool.rig.wait(10 * SECOND).await;
+    assert_eq!(pool.runs(""), [""; 0]);
+    assert_degraded(&running, &["connection pool", "check the database"]);
+    let reasons = health(&running).reasons.concat();
+    assert!(!reasons.contains("handlers hold") && !reasons.contains("find the call"), "{reasons}");
+}
+
+#[tokio::test]
 async fn handler_on_a_silent_connection_is_reported_although_no_message_waits() {
     let (pool, logs) = (Pool::new(4), Logs::default());
     // With a single subscriber, `tracing` caches the interest of whichever thread logs first.
