@@ -3,6 +3,7 @@
 //! A handler takes a [`TxSlot`] before it asks the pool for a connection. It therefore waits here, where waiting is
 //! no error and flow control can still hold it back, and not in the pool.
 
+mod connect_failures;
 mod successor;
 
 use std::any::Any;
@@ -14,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+pub(crate) use self::connect_failures::ConnectFailures;
 use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::health::IssueText;
@@ -74,6 +76,9 @@ struct State {
     events: u64,
     /// The partitions that hold a slot or wait for one.
     partitions: BTreeMap<u64, Partition>,
+    /// How often the pool has ever failed to connect.
+    failed_connects: u64,
+    connect_failures: Option<ConnectFailures>,
 }
 
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! What a worker reports beside its deliveries: its health and its counters.
 
 pub(super) mod blocked_partitions;
+mod broken_pool;
 pub(super) mod control_report;
 pub(crate) mod deployment;
 pub(super) mod flood;

@@ -182,7 +182,13 @@ impl<P: TxPool> Inbox<P> {
     }
 
     async fn begin_on_pool(&self, is_retry: bool) -> Result<P::Tx, String> {
-        let mut tx = begin_on(&self.pool, self.store.inner.isolation).await?;
+        let begun = begin_on(&self.pool, self.store.inner.isolation).await;
+        match &begun {
+            Ok(_) => self.capacity.record_connected(),
+            Err(error) if may_be_busy_pool(error) => {}
+            Err(error) => self.capacity.record_connect_failure(error),
+        }
+        let mut tx = begun?;
         // The handler may have failed on a stale statement without passing the client's error on.
         if is_retry {
             P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
@@ -277,6 +283,13 @@ async fn begin_on<P: TxPool>(pool: &Arc<P>, isolation: Isolation) -> Result<P::T
     } else {
         tokio::spawn(begin).await.map_err(|ended| error_chain(&ended))?
     }
+}
+
+/// Returns whether `error` can mean that all connections are in use. Every pool reports that as a timeout, but each has
+/// its own type of error.
+fn may_be_busy_pool(error: &str) -> bool {
+    let error = error.to_ascii_lowercase();
+    error.contains("timed out") || error.contains("timeout")
 }
 
 /// Returns a query that selects a row if the connection leads to the server `$1`.

@@ -1,6 +1,7 @@
 //! Keys that delay each other through the database, with a sqlx inbox: deadlocks on shared rows, and slow transactions
 //! that fill the pool. Einmal can prevent neither, so it must name the cause and a remedy that works.
 
+mod broken_pool;
 mod sorted_locks;
 
 use std::sync::Arc;

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::broken_pool::BrokenPool;
 use crate::activity::Wait;
 use crate::flow::Flow;
 use crate::health::{IssueKind, IssueText};
@@ -33,6 +34,8 @@ pub(super) struct FullPool {
     /// When most of the slow transactions were last found to have silent connections.
     silent_at: Option<Duration>,
     incident: Option<Incident>,
+    /// This shares the health issue, and takes precedence.
+    broken_pool: BrokenPool,
 }
 
 struct Incident {
@@ -55,7 +58,10 @@ impl FullPool {
             // Only a new issue is logged, and the other cause has another remedy.
             issue.clear();
         }
-        issue.set_degraded(self.reason(&shared.flow, now));
+        match self.broken_pool.check(shared, now) {
+            Some(reason) => issue.fail_readiness(reason),
+            None => issue.set_degraded(self.reason(&shared.flow, now)),
+        }
     }
 
     fn reason(&self, flow: &Flow, now: Duration) -> Option<IssueText> {

@@ -167,6 +167,7 @@ impl Drop for Watchdog<'_> {
             IssueKind::NoProgress,
             IssueKind::StoreWrites,
             IssueKind::NoRelay,
+            IssueKind::ConnectionPool,
             IssueKind::BlockedPartitions,
         ]
         .into_iter()
