@@ -34,7 +34,7 @@ pub(crate) const REASONS: [(&str, &str, &str); 12] = [
         "The message has no payload. With Debezium, it can be all that compaction has left of a deletion.",
     ),
     ("foreign", "Dead-lettered elsewhere", "The broker or another program dead-lettered the message."),
-    ("too_old", "Not delivered in time", "The message exceeded the maximum age of its destination."),
+    ("too_old", "Deadline reached", "The message was neither processed nor delivered before its deadline."),
     ("cancelled", "Cancelled", "An operator cancelled the message before it was delivered."),
 ];
 

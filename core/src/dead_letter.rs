@@ -50,11 +50,12 @@ pub enum DeadLetterReason {
 
 impl DeadLetterReason {
     /// Every value of [`code`](Self::code).
-    pub(crate) const CODES: [&str; 9] = [
+    pub(crate) const CODES: [&str; 10] = [
         "attempts",
         "crash_loop",
         "rejected",
         "parked",
+        "too_old",
         "conflict",
         "bad_id",
         "undecodable",

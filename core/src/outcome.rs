@@ -16,6 +16,12 @@ const INTERRUPTED: &str = "interrupted: outcome unknown";
 pub(crate) const EXPIRED: &str = "expired: its time to live has ended";
 const BY_OPERATOR: &str = "by ";
 const LATE: &str = "late: older than the retention";
+/// The explanations of a message that has reached its deadline. They are a stored format too, because 0.1.10 can't read
+/// a new variant.
+pub(crate) const UNAVAILABLE_TOO_LONG: &str = "a dependency was unavailable for longer than `max_age`";
+pub(crate) const SNOOZED_TOO_LONG: &str = "snoozed for longer than `max_age`";
+pub(crate) const NO_CONSUMER_IN_TIME: &str =
+    "no consumer of its topic or queue has finished it before its deadline";
 
 /// The outcome of an operation whose handler completed successfully.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,7 +104,8 @@ pub enum FailReason {
     CrashLoop,
     /// The handler rejected the message, with this explanation.
     Rejected(String),
-    /// The handler or an operator parked the message for manual review, with this explanation.
+    /// The handler or an operator parked the message for manual review, with this explanation. This also holds a
+    /// message that has waited until its deadline, whose [code](Self::code) is `too_old`.
     Parked(String),
 }
 
@@ -110,8 +117,19 @@ impl FailReason {
             Self::Attempts => "attempts",
             Self::CrashLoop => "crash_loop",
             Self::Rejected(_) => "rejected",
+            Self::Parked(_) if self.is_too_old() => "too_old",
             Self::Parked(_) => "parked",
         }
+    }
+
+    /// Returns whether the message has waited until its deadline.
+    pub(crate) const fn is_too_old(&self) -> bool {
+        let Self::Parked(text) = self else { return false };
+        // `==` on strings is not available in a `const fn`.
+        let text = text.as_str();
+        text.eq_ignore_ascii_case(UNAVAILABLE_TOO_LONG)
+            || text.eq_ignore_ascii_case(SNOOZED_TOO_LONG)
+            || text.eq_ignore_ascii_case(NO_CONSUMER_IN_TIME)
     }
 
     /// Returns the explanation of a rejected or parked message.

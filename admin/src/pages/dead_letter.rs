@@ -68,7 +68,7 @@ pub(super) async fn heading(
     let steps = match &dead_letter.key {
         Some(key)
             if matches!(state, Redrivability::Ready | Redrivability::Expired)
-                && dead_letter.reason == "parked" =>
+                && matches!(dead_letter.reason.as_str(), "parked" | "too_old") =>
         {
             context.operator().steps(key).await?
         }

@@ -62,14 +62,23 @@ pub(super) fn print(groups: &[Group], max_groups: usize, is_archive: bool) -> Re
         if groups.iter().any(|group| group.reason == "conflict") {
             errln!("{CONFLICT_ADVICE}");
         }
-        if groups.iter().any(|group| group.reason == "parked") {
+        if groups.iter().any(|group| may_be_parked_with(group, "the step ")) {
             errln!(
                 "A message whose step has an unknown effect is parked again, until you settle the step as `einmal get` \
-                 shows. An expired message is redriven only with --include-expired."
+                 shows."
             );
+        }
+        if groups.iter().any(|group| may_be_parked_with(group, "expired: ")) {
+            errln!("An expired message is redriven only with --include-expired.");
         }
     }
     Ok(())
+}
+
+/// Returns whether `group` can hold parked messages whose error begins with `prefix`. A catch-all group has any errors.
+fn may_be_parked_with(group: &Group, prefix: &str) -> bool {
+    let has_prefix = group.example.error.as_deref().is_some_and(|error| error.starts_with(prefix));
+    group.reason == "parked" && (has_prefix || group.id.is_none())
 }
 
 /// Lists the errors of the selected dead letters with their counts, so that nobody confirms a bare number.

@@ -185,7 +185,7 @@ fn parse_dead_letter(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(S
     let metadata = Metadata {
         is_operation: id.is_some()
             && message_id.is_some()
-            && ["attempts", "crash_loop", "rejected", "parked"].contains(&reason),
+            && ["attempts", "crash_loop", "rejected", "parked", "too_old"].contains(&reason),
         id: Some(id.map_or_else(foreign_id, str::to_owned)),
         scope: scope_from_header("einmal-scope")
             .or(scope.cloned())

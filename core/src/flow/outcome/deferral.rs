@@ -10,7 +10,7 @@ use crate::clock::{Clock, Timestamp, jittered};
 use crate::error::ErrorChain;
 use crate::flow::execution::attempt::retry_error;
 use crate::flow::{AttemptError, Flow, Lease};
-use crate::outcome::FailReason;
+use crate::outcome::{FailReason, SNOOZED_TOO_LONG, UNAVAILABLE_TOO_LONG};
 use crate::store::queued_entry::{EntryKind, QueuedEntry};
 use crate::store::timeline::Timeline;
 
@@ -99,7 +99,7 @@ pub(in crate::flow) fn unavailable(
     let is_overdue = has_ended && has_limit;
     // After a crash and downtime, a message can be overdue before its tries. It gets them in the store.
     if is_overdue && !lease.precedes_handover {
-        return too_old(flow, claim, "a dependency was unavailable for longer than `max_age`", error);
+        return too_old(flow, claim, UNAVAILABLE_TOO_LONG, error);
     }
     // If an overdue message can't be stored, its last try must follow in this worker, and not after a redelivery.
     let ceiling = if is_overdue { MIN_DELAY } else { age.min(MAX_DELAY) };
@@ -134,7 +134,7 @@ pub(in crate::flow) fn snooze(
     let claim = lease.claim();
     let left = flow.policy.max_age().saturating_sub(age(&*flow.clock, lease));
     if left.is_zero() {
-        return too_old(flow, claim, "snoozed for longer than `max_age`", error);
+        return too_old(flow, claim, SNOOZED_TOO_LONG, error);
     }
     let delay = if flow.batches.window.is_in_use() && flow.batches.searches.were_all_refused([&claim.key]) {
         // With equal delays, each search would begin with the same messages, and a limit would refuse the same ones.

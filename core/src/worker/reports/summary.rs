@@ -58,10 +58,10 @@ impl FinalResult {
                 ..
             } => Self::RejectedBeforeClaim,
             Settled::DeadLettered {
-                reason: DeadLetterReason::Failed(FailReason::Parked(_)),
+                reason: DeadLetterReason::Failed(reason @ FailReason::Parked(_)),
                 ran: true,
                 ..
-            } => Self::Parked,
+            } if !reason.is_too_old() => Self::Parked,
             Settled::DeadLettered { ran: true, .. } => Self::RanFailed,
             Settled::DeadLettered { ran: false, .. } => Self::DeadLetteredWithoutRun,
         }

@@ -4,7 +4,7 @@ mod deadline;
 
 use einmal::jobs::{Job, Jobs};
 use einmal::worker::Lanes;
-use einmal::{Context, Failure, Mode, Policy, Reply, TxHandler};
+use einmal::{Context, DeadLetterReason, FailReason, Failure, Mode, Policy, Reply, TxHandler};
 
 use crate::common::controlled::*;
 use crate::common::inbox::MemoryInbox;
@@ -54,7 +54,9 @@ async fn max_age_survives_a_restart_and_ends_in_a_dead_letter_with_the_last_erro
         let mut second = start();
         assert!(rig.process(&mut second, "m", 1, 1).await <= 41 * SECOND);
         let dead_letter = rig.dead_letters.published().remove(0);
-        assert_eq!(dead_letter.reason.code(), "parked");
+        assert_eq!(dead_letter.reason.code(), "too_old");
+        // 0.1.10 can read only this variant.
+        assert!(matches!(dead_letter.reason, DeadLetterReason::Failed(FailReason::Parked(_))));
         assert_eq!(dead_letter.last_error.as_deref(), Some("connection refused"));
     }
 }
@@ -105,8 +107,8 @@ async fn delayed_job_snoozes_until_max_age_after_it_was_due() {
     let _ = jobs.enqueue(Job::new("a", "a").after(5 * MINUTE)).await.unwrap();
     rig.wait(6 * MINUTE).await;
     assert!((5..=7).contains(&rig.call_count()), "{}", rig.call_count());
-    assert_eq!(running.worker.summary().parked, 0);
+    assert_eq!(running.worker.summary().ran_failed, 0);
     rig.wait(2 * MINUTE).await;
-    assert_eq!(running.worker.summary().parked, 1);
+    assert_eq!((running.worker.summary().ran_failed, running.worker.summary().parked), (1, 0));
     running.stop().await;
 }

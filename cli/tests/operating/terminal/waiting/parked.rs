@@ -33,7 +33,9 @@ fn parked_message_quotes_no_earlier_error_and_no_preview_promises_that_it_runs()
             assert!(!printed.contains("last error: the provider hung up"), "{printed}");
         }
     }
-    assert_contains(&site.expect_exit(0, "dead-letters"), &["is parked again"]);
+    let groups = site.expect_exit(0, "dead-letters");
+    assert_contains(&groups, &["is parked again"]);
+    assert!(!groups.contains("--include-expired"), "{groups}");
     let preview = site.expect_exit(2, "redrive");
     assert_contains(&preview, &[" 0 will run", "3 will be parked again"]);
 

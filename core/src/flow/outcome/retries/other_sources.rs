@@ -7,7 +7,7 @@ use crate::clock::jittered;
 use crate::defaults::RETRY_DEADLINE;
 use crate::flow::execution::recover;
 use crate::flow::{AttemptError, Flow, Lease};
-use crate::outcome::FailReason;
+use crate::outcome::{FailReason, NO_CONSUMER_IN_TIME};
 
 /// How long the message is left to other workers. It grows with the blocked keys, which limits the store's load.
 const MIN_DELAY: Duration = Duration::from_secs(10);
@@ -21,8 +21,7 @@ pub(in crate::flow) fn check(flow: &Flow, lease: &Lease) -> Option<AttemptError>
     // A short deadline of this consumer says nothing about the other's.
     let deadline = flow.retries.durable_limits.deadline.max(RETRY_DEADLINE);
     if entry.age() >= deadline.saturating_add(GRACE) {
-        let reason = "no consumer of its topic or queue has finished it before its deadline";
-        return Some(recover::permanent_failure(FailReason::Parked(reason.to_owned())));
+        return Some(recover::permanent_failure(FailReason::Parked(NO_CONSUMER_IN_TIME.to_owned())));
     }
     let now = flow.clock.monotonic();
     let (key, position, _) = lease.log_fields();
