@@ -201,6 +201,7 @@ impl<E: Engine> EmbeddedStore<E> {
             backlog: 0.into(),
         };
         handle.local.set_timeline(&handle.shared.downtime.timeline);
+        handle.report_disk();
         let store = Self { handle: Arc::new(handle), engine: PhantomData };
         #[cfg(unix)]
         socket::SocketServer::begin(&store);

@@ -78,14 +78,21 @@ fn has_space_to_shrink(free_bytes: Option<u64>) -> bool {
 }
 
 impl StoreHandle {
+    /// Reports or clears the health issue, according to the last measurement.
+    pub(super) fn report_disk(&self) {
+        let usage = &self.shared.disk_usage;
+        let reached = usage.last().saved.reached;
+        let problem = reached.map(|_| usage.describe(None, "new work"));
+        self.local.health().issue(IssueKind::Disk).set_degraded(problem);
+    }
+
     /// Measures the disk and acts on the result. This runs after each refusal, and with `stats`, which workers and
     /// relays call every second.
     pub(super) fn watch_disk(&self) -> Result<Measurement, StoreError> {
         let disk = self.shared.disk()?;
         let usage = &self.shared.disk_usage;
         let measured = usage.measure(&*disk, &self.shared.journal);
-        let problem = measured.saved.reached.map(|_| usage.describe(None, "new work"));
-        self.local.health().issue(IssueKind::Disk).set_degraded(problem);
+        self.report_disk();
 
         let mut state = self.reclaim.lock().unwrap_or_else(PoisonError::into_inner);
         let space = disk.space();

@@ -3,14 +3,16 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::projection::{RAISE_BYTES, RAISE_KEYS};
 use crate::store::Stats;
 
 /// A store that will be full within this time is reported.
 const HORIZON: Duration = Duration::from_secs(4 * 3600);
 /// The period over which the growth rate is measured.
-const PERIOD: Duration = Duration::from_secs(600);
-/// No warning is returned until the samples cover this period.
+pub(super) const PERIOD: Duration = Duration::from_secs(600);
+/// Until the samples cover this period, only the rates of the previous process cause a warning.
 const MIN_WINDOW: Duration = Duration::from_secs(60);
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// A burst is not reported while this many more of its size still fit.
@@ -24,7 +26,24 @@ pub(super) struct Forecast {
     bytes: Trend,
 }
 
+/// The growth per second on which a warning rests. It is stored, so that a restart does not interrupt the warning.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Rates {
+    keys: Option<f64>,
+    bytes: Option<f64>,
+}
+
 impl Forecast {
+    pub(super) const fn rates(&self) -> Rates {
+        Rates { keys: self.keys.warned_rate, bytes: self.bytes.warned_rate }
+    }
+
+    /// Continues with the `rates` of the previous process. The limits are the current ones, so raising them helps.
+    pub(super) const fn resume(&mut self, rates: Rates) {
+        self.keys.warned_rate = rates.keys;
+        self.bytes.warned_rate = rates.bytes;
+    }
+
     /// Records a sample, and returns a warning if the store is full or will be soon.
     ///
     /// Only a limit that would be reached within `retention` is reported. After that time the number of keys stops
@@ -53,37 +72,47 @@ impl Forecast {
     }
 }
 
-/// Samples of the time and of how much of a resource is used.
 #[derive(Default)]
-struct Trend(VecDeque<(Duration, u64)>);
+struct Trend {
+    /// The time, and how much of a resource was used.
+    samples: VecDeque<(Duration, u64)>,
+    /// The growth per second, if the last update has returned a warning.
+    warned_rate: Option<f64>,
+}
 
 impl Trend {
     /// Records a sample. If nothing will be `left` soon, returns the minutes until then and the growth per second.
     #[allow(clippy::cast_precision_loss, reason = "it is an estimate")]
     fn update(&mut self, now: Duration, used: u64, left: u64, retention: Duration) -> Option<(f64, f64)> {
-        self.0.retain(|(at, _)| now.saturating_sub(*at) <= PERIOD);
-        if self.0.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= SAMPLE_EVERY) {
-            self.0.push_back((now, used));
+        if self.samples.back().is_some_and(|(at, _)| now.saturating_sub(*at) > PERIOD) {
+            // The rate is as outdated as the samples.
+            self.warned_rate = None;
         }
-        let (first_at, first_used) = *self.0.front()?;
-        let elapsed = Some(now.saturating_sub(first_at)).filter(|elapsed| *elapsed >= MIN_WINDOW)?;
-        if left == 0 {
-            return Some((0.0, 0.0));
+        self.samples.retain(|(at, _)| now.saturating_sub(*at) <= PERIOD);
+        if self.samples.back().is_none_or(|(at, _)| now.saturating_sub(*at) >= SAMPLE_EVERY) {
+            self.samples.push_back((now, used));
         }
+        let earlier_rate = self.warned_rate.take();
+        let (first_at, first_used) = *self.samples.front()?;
+        let elapsed = now.saturating_sub(first_at);
         let growth = used.saturating_sub(first_used);
-        // A burst is no trend, but it matters if a few more of its size would fill the store.
-        if !self.is_sustained(used) && growth.saturating_mul(BURSTS_IN_RESERVE) < left {
+        let rate = if elapsed < MIN_WINDOW {
+            earlier_rate?
+        } else if self.is_sustained(used) || growth.saturating_mul(BURSTS_IN_RESERVE) >= left {
+            growth as f64 / elapsed.as_secs_f64()
+        } else {
+            // A burst is no trend, and matters only if a few more of its size would fill the store.
             return None;
-        }
-        let rate = growth as f64 / elapsed.as_secs_f64();
-        let seconds = left as f64 / rate;
-        (seconds < HORIZON.min(retention).as_secs_f64()).then(|| ((seconds / 60.0).ceil(), rate))
+        };
+        let seconds = if left == 0 { 0.0 } else { left as f64 / rate };
+        self.warned_rate = (seconds < HORIZON.min(retention).as_secs_f64() || left == 0).then_some(rate);
+        self.warned_rate.map(|rate| ((seconds / 60.0).ceil(), rate))
     }
 
     /// Returns whether each third of the samples has contributed at least a tenth of the growth.
     fn is_sustained(&self, used: u64) -> bool {
-        let [start, second, third] =
-            [0, 1, 2].map(|part| self.0.get(self.0.len() * part / 3).map_or(used, |(_, used)| *used));
+        let [start, second, third] = [0, 1, 2]
+            .map(|part| self.samples.get(self.samples.len() * part / 3).map_or(used, |(_, used)| *used));
         let parts = [(start, second), (second, third), (third, used)];
         parts.iter().all(|(from, to)| to.saturating_sub(*from) >= used.saturating_sub(start).div_ceil(10))
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::forecast::{Forecast, PERIOD, Rates};
 use super::projection::{HISTORY_DAYS, Projection, STEP, Series, Usage, step_at};
 use crate::error::StoreError;
 use crate::store::system_tables::{Row, Table};
@@ -47,6 +48,8 @@ struct Segment {
     first_usage: Usage,
     usage: Usage,
     scopes: BTreeMap<String, Series>,
+    #[serde(default)]
+    warned_rates: Rates,
 }
 
 /// The part of the maintenance task that stores the counts and reads those of other processes.
@@ -65,11 +68,38 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub(super) async fn update(&mut self, store: &TimedStore, new_ids: &NewIds, usage: Usage) {
+    /// Takes over what the previous process knew, so that its warnings continue. A shared store is not read, because
+    /// its replicas restart one at a time.
+    async fn resume(&mut self, store: &TimedStore, usage: Usage, forecast: &mut Forecast) {
+        if store.capabilities().shared || store.queue().is_none() {
+            return;
+        }
+        // The first regular read follows in a minute, and logs its error.
+        let Ok(rows) = GROWTH.read(store).await else { return };
+        self.projection = project(store, &current(&rows), usage, first_incomplete_step(store));
+        let recent = rows.last().filter(|row| row.age < PERIOD);
+        if let Some(segment) = recent.and_then(|row| row.value.as_ref()) {
+            forecast.resume(segment.warned_rates);
+        }
+    }
+
+    pub(super) async fn update(
+        &mut self,
+        store: &TimedStore,
+        new_ids: &NewIds,
+        usage: Usage,
+        forecast: &mut Forecast,
+    ) {
+        if self.started_at.is_none() {
+            self.resume(store, usage, forecast).await;
+        }
         let now = store.clock.monotonic();
         let wall = store.clock.wall();
         let step = step_at(wall, Duration::ZERO);
         self.collect(new_ids, step, usage);
+        if let Some(segment) = &mut self.segment {
+            segment.warned_rates = forecast.rates();
+        }
         let started_at = *self.started_at.get_or_insert(now);
         if now.saturating_sub(self.synced_at.unwrap_or(started_at)) < WRITE_EVERY {
             return;
@@ -100,6 +130,7 @@ impl Recorder {
                 first_usage: usage,
                 usage,
                 scopes: BTreeMap::new(),
+                warned_rates: Rates::default(),
             });
             (segment.version, segment.usage) = (segment.version + 1, usage);
             let has_slot = segment.scopes.len() < MAX_SCOPES || segment.scopes.contains_key(&*scope);

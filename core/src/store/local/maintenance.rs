@@ -158,7 +158,7 @@ impl MaintenanceTask {
         }
         let store = TimedStore::new(handle.inner(), Arc::clone(&handle.clock), CALL_TIMEOUT);
         let had_projection = growth.projection.is_some();
-        growth.update(&store, &self.0.0.maintenance.new_ids, Usage::new(&stats)).await;
+        growth.update(&store, &self.0.0.maintenance.new_ids, Usage::new(&stats), forecast).await;
         let projection = growth.projection.as_ref();
         if had_projection || projection.is_some() {
             let (ids, bytes, capacity) =

@@ -6,7 +6,7 @@ use std::time::Duration;
 use einmal::jobs::{Job, Jobs};
 use einmal::relay::Undelivered;
 use einmal::worker::{HealthCell, Lanes, Worker};
-use einmal::{Context, Failure, Idempotent, MemoryConfig, MemoryStore, Mode};
+use einmal::{Context, DedupStore, Failure, Idempotent, MemoryConfig, MemoryStore, Mode};
 use einmal_testkit::{Fault, FaultyStore, ManualClock, Method, Settlement};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
@@ -193,6 +193,33 @@ async fn store_that_will_be_full_within_hours_warns_ahead() {
         }
         assert_healthy(running.worker.health());
     }
+}
+
+#[tokio::test]
+async fn warning_that_the_store_will_be_full_continues_after_a_restart() {
+    let (clock, journal) = (ManualClock::new(), Journal::default());
+    let store = MemoryStore::new(MemoryConfig { max_keys: 5000, ..MemoryConfig::default() }, clock.shared());
+    let start_worker = || {
+        let policy = policy().retention(24 * 60 * MINUTE).build().unwrap();
+        let settings = settings(&clock, &MemoryDeadLetters::default()).policy(policy);
+        start(store.clone(), gated_handler(&journal, &Gates::default()), settings, config(Lanes::None))
+    };
+    let mut first = start_worker();
+    for number in 0..130 {
+        first.source.push(delivery(number, &number.to_string()));
+        advance_time(&clock, SECOND).await;
+    }
+    assert_degraded(first.worker.health(), "the store will be full in about 8");
+    first.kill().await;
+    // The maintenance task ends with the last worker, and its samples with it.
+    run_for(&clock, 5 * SECOND).await;
+    assert_healthy(store.local_state().unwrap().health());
+
+    let second = start_worker();
+    run_for(&clock, 5 * SECOND).await;
+    assert_degraded(second.worker.health(), "the store will be full in about 8");
+    run_for(&clock, 2 * MINUTE).await;
+    assert_healthy(second.worker.health());
 }
 
 #[tokio::test]

@@ -313,3 +313,15 @@ async fn at_max_bytes_only_new_keys_are_refused() {
     faults.size.store(MAX / 2, Ordering::SeqCst);
     acquire(&store, &key("another")).await;
 }
+
+#[tokio::test]
+async fn store_that_opens_at_max_bytes_reports_that_before_any_call() {
+    const MAX: u64 = 1 << 30;
+    let dir = tempfile::tempdir().unwrap();
+    let faults = Arc::new(DiskFaults { size: MAX.into(), ..DiskFaults::default() });
+    let config = Config::builder(dir.path()).max_bytes(MAX).build().unwrap();
+    let writer = opening::open(config, move |disk| Arc::new(FaultyDisk { disk, faults })).unwrap();
+    let store = Store::start(writer).unwrap();
+    let reasons = store.local_state().unwrap().health().read().reasons.concat();
+    assert!(reasons.contains("max_bytes is reached"), "{reasons}");
+}
