@@ -49,6 +49,9 @@ pub(crate) fn summary(
         }
         RedriveState::Running => ("busy", "running", explain_redrive_wait(redrive).unwrap_or_default()),
         RedriveState::Stopping => ("warn", "stopping", "No worker has seen the stop request yet."),
+        RedriveState::Done if redrive.counts.under_way > 0 => {
+            ("warn", "done", "Some messages had no outcome yet. They become dead letters again if they fail.")
+        }
         RedriveState::Done => ("good", "done", ""),
         RedriveState::Halted => (
             "bad",

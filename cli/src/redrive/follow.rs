@@ -88,8 +88,8 @@ async fn until_ended(
                     Some(waiting) if now.saturating_sub(last_running) > PICKUP_TIME => {
                         note.print(match running.iter().find(|(queue, _)| *queue == waiting.queue) {
                             Some((_, earlier)) => format!(
-                                "Waiting for redrive {earlier} to end. If only its snoozing messages are left, end it with \
-                                 `einmal redrive stop {earlier}`; they continue to run."
+                                "Waiting for redrive {earlier}, which gives way when it has nothing left to start. To end \
+                                 it sooner, run `einmal redrive stop {earlier}`."
                             ),
                             None => format!(
                                 "Waiting for a worker with the scope \"{}\" that uses this store in Enforce mode.",
@@ -180,6 +180,10 @@ pub(super) fn report_results(redrives: &[Redrive]) -> Exit {
             _ if counts.failed + counts.refused > 0 => {
                 errln!("Redrive {id} has ended, but some messages failed again or were skipped.")
             }
+            _ if counts.under_way > 0 => errln!(
+                "Redrive {id} has started all its messages, but some have no outcome yet. They continue to run, and \
+                 become dead letters again if they fail."
+            ),
             _ => continue,
         }
         exit = Exit::Partial;

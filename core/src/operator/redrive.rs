@@ -8,6 +8,7 @@
 //! - `order` restores the order of each key.
 //! - `overtaken` warns about the dead letters that newer messages have overtaken.
 //! - `progress` tracks the counts and the rate limit.
+//! - `runs` finds the messages in flight that snooze.
 //! - `execute` is the worker's side.
 //! - `log` remembers why redriven messages had failed.
 //! - `redact` removes erased data from the plans.
@@ -25,6 +26,7 @@ pub(crate) mod overtaken;
 mod progress;
 mod redact;
 mod redrivability;
+mod runs;
 mod single;
 mod split;
 
@@ -57,9 +59,11 @@ pub use redrivability::Redrivability;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedriveOptions {
-    /// The maximum number of runs per second, from 1 to 10,000. The default is 100. At most 128 runs are in flight.
+    /// The maximum number of runs per second, from 1 to 10,000. The default is 100. At most 128 runs are in flight,
+    /// apart from those that snooze.
     ///
-    /// A redrive ramps up first: 3 runs at 1 per second, then 20 at 10 per second. Each step waits for its outcomes.
+    /// A redrive ramps up first: 3 runs at 1 per second, then 20 at 10 per second. Each step waits for its outcomes,
+    /// and starts another dead letter for each message that snoozes.
     pub rate: u32,
     /// The redrive halts when more than this percentage of a ramp step, or of 100 later runs, fails again. The
     /// default is 20.
@@ -147,7 +151,7 @@ pub enum RedriveState {
     Running,
     /// A stop was requested, and the worker has not seen the request yet.
     Stopping,
-    /// Every dead letter has been processed.
+    /// Every dead letter has been processed. Some messages can still be [in flight](RedriveCounts::under_way).
     Done,
     /// An operator stopped it.
     Stopped,
@@ -189,8 +193,8 @@ pub struct RedriveCounts {
 #[must_use]
 pub fn explain_redrive_wait(redrive: &Redrive) -> Option<&'static str> {
     (redrive.state == RedriveState::Running && redrive.counts.under_way > 0).then_some(
-        "The redrive waits for its messages in flight, even while they snooze or wait for a retry, and may start no \
-         others until they have ended.",
+        "The redrive waits for its messages in flight. One that runs or waits for a retry can delay the others, but one \
+         that snoozes does not. With nothing left to start, it gives way to the next redrive.",
     )
 }
 
@@ -255,7 +259,8 @@ impl Operator {
     /// [hold it](crate::worker::DurableRetries::dead_letter_holds_key).
     ///
     /// Redrives of one scope run one after another, and dead letters that an earlier redrive has taken count as
-    /// `gone`. [`RedriveOptions`] describes the ramp-up and when a redrive halts.
+    /// `gone`. A redrive with nothing left to start gives way to the next one, while its messages in flight continue.
+    /// [`RedriveOptions`] describes the ramp-up and when a redrive halts.
     ///
     /// Any worker of the scope can run a message, so those workers must be able to handle each other's messages. It
     /// gets the headers `einmal-redrives` and `einmal-failed-before`. If it fails again, its new dead letter goes only

@@ -75,8 +75,8 @@ fn progress_says_that_the_redrive_waits_for_snoozing_messages() {
     worker.start_with(store, snooze);
 
     worker.expect_exit(0, "redrive --yes --detach");
-    wait::until_blocking("three messages in flight", TIMEOUT, || {
-        worker.json(0, "redrive status")[0]["under_way"] == 3
+    wait::until_blocking("all messages in flight", TIMEOUT, || {
+        worker.json(0, "redrive status")[0]["under_way"] == 4
     });
     assert_contains(&worker.expect_exit(0, "redrive status"), &["waits for", "snooze"]);
 
@@ -86,7 +86,7 @@ fn progress_says_that_the_redrive_waits_for_snoozing_messages() {
     let progress = lines.take(2).collect::<String>();
     follower.kill().unwrap();
     follower.wait().unwrap();
-    assert_contains(&progress, &["waits for", "snooze", "0 of 4: 0 succeeded, 3 in flight"]);
+    assert_contains(&progress, &["waits for", "snooze", "0 of 4: 0 succeeded, 4 in flight"]);
 }
 
 #[test]

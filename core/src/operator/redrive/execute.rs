@@ -14,12 +14,12 @@ use std::time::Duration;
 use super::candidate::{Candidate, Candidates, RedriveDecision};
 use super::log::LogWriter;
 use super::progress::{MAX_IN_FLIGHT, Progress};
+use super::runs::{Runs, Snoozed, is_snoozing};
 use super::split::{Enqueued, Split};
 use super::{Plan, delta_decode, plan_key, short_id};
 use crate::claim::{Fence, Phase, Record};
 use crate::error::StoreError;
 use crate::flow::Flow;
-use crate::message::id::DedupKey;
 use crate::operator::Operator;
 use crate::operator::markers::Marker;
 use crate::queue_format::{accept_redriven, entry_id};
@@ -27,7 +27,7 @@ use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{
     self, AcceptAnswer, History, MAX_BYTES, NoteRequest, QueueName, Shard, Take, Taken,
 };
-use crate::store::system_tables::{encoding_error, redrive_queue};
+use crate::store::system_tables::{encoding_error, find, redrive_queue};
 
 // The reasons why a redrive has ended. These are stored formats.
 pub(super) const DONE: &str = "done";
@@ -40,6 +40,8 @@ const LEASE: Duration = Duration::from_secs(6);
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// The pause after a round that only waited for outcomes.
 const IDLE_PAUSE: Duration = Duration::from_millis(200);
+/// How long a redrive with nothing left to start waits for outcomes, before each check for a later redrive.
+const GIVE_WAY_AFTER: Duration = Duration::from_secs(10);
 /// The number of finished redrives that are retained for each queue.
 const HISTORY_LEN: u64 = 10;
 
@@ -139,6 +141,7 @@ impl Operator {
         let mut is_stopped = note_state.cancel;
         let mut saved_note = None;
         let mut renewed_at = None;
+        let mut give_way_at = None;
         loop {
             let now = self.store.clock.monotonic();
             let next = run.progress.next;
@@ -171,9 +174,20 @@ impl Operator {
             }
 
             let counts = run.progress.counts(run.numbers.len());
-            let reason = match counts.under_way {
-                0 if counts.left == 0 => DONE,
-                0 if run.progress.is_halted => HALTED,
+            let has_started_all = counts.left == 0 || run.progress.is_halted;
+            let mut waits_for_outcomes = !run.progress.open.is_empty();
+            if has_started_all
+                && waits_for_outcomes
+                && *give_way_at.get_or_insert(now + GIVE_WAY_AFTER) <= now
+            {
+                give_way_at = None;
+                let all_counts = self.store.all_counts().await?;
+                let has_successor = find(&all_counts, plans).is_some_and(|queue| queue.waiting > 1);
+                waits_for_outcomes = !has_successor;
+            }
+            let reason = match waits_for_outcomes {
+                false if counts.left == 0 => DONE,
+                false if run.progress.is_halted => HALTED,
                 _ if is_stopped => STOPPED,
                 _ => {
                     is_stopped = note_state.cancel;
@@ -217,19 +231,6 @@ struct Execution<'a> {
     to_accept: Vec<(u32, Candidate, Option<Fence>)>,
     /// The time at which the rate limit allows the next run.
     next_at: Duration,
-}
-
-/// The runs of one dead letter: that of its message, or one for each event.
-struct Runs {
-    /// The keys that have no outcome yet.
-    keys: Vec<DedupKey>,
-    has_failed: bool,
-}
-
-impl Runs {
-    fn new<'a>(parts: impl IntoIterator<Item = &'a Candidate>) -> Self {
-        Self { keys: parts.into_iter().map(|part| part.key.clone()).collect(), has_failed: false }
-    }
 }
 
 impl Execution<'_> {
@@ -280,7 +281,13 @@ impl Execution<'_> {
             open.extend(runs.keys.iter().take(share).map(|key| (index, key.clone())));
         }
         let records = operator.records(open.iter().map(|(_, key)| key).collect()).await?;
+        for runs in self.runs.values_mut() {
+            runs.is_snoozing = false;
+        }
         for ((index, key), record) in open.into_iter().zip(records) {
+            if let Some(runs) = self.runs.get_mut(&index) {
+                runs.is_snoozing |= record.as_ref().is_some_and(is_snoozing);
+            }
             let has_failed = match record {
                 Some(Record { phase: Phase::Completed(_), .. }) => false,
                 Some(Record { phase: Phase::Failed(_), .. }) => true,
@@ -303,20 +310,33 @@ impl Execution<'_> {
         }
         for (&index, runs) in self.runs.iter().filter(|(_, runs)| runs.keys.is_empty()) {
             self.progress.record_outcome(runs.has_failed, &self.plan.options);
-            self.progress.open.retain(|open| *open != index);
-            self.progress.ended.push(index);
+            self.progress.close(index);
         }
         self.runs.retain(|_, runs| !runs.keys.is_empty());
         Ok(())
     }
 
+    /// Stops waiting for snoozing messages, if their slots are needed. They stay in their queue and count as in flight,
+    /// and become new dead letters if they fail.
+    fn free_snoozed_slots(&mut self) {
+        let has_more = !self.progress.is_halted && (self.progress.next as usize) < self.numbers.len();
+        if has_more && self.progress.open.len() >= MAX_IN_FLIGHT {
+            for index in Snoozed::new(&self.runs, self.in_order).into_dispensable() {
+                self.runs.remove(&index);
+                self.progress.close(index);
+            }
+        }
+    }
+
     /// Examines as many dead letters as may run now.
     async fn examine_next(&mut self, now: Duration) -> Result<(), StoreError> {
+        self.free_snoozed_slots();
+        let snoozing = Snoozed::new(&self.runs, self.in_order).count();
         let first = self.progress.next;
         let mut bytes = 0;
         self.next_at = self.next_at.max(now.saturating_sub(IDLE_PAUSE));
         loop {
-            let (capacity, rate) = self.progress.allowed(&self.plan.options);
+            let (capacity, rate) = self.progress.allowed(&self.plan.options, snoozing);
             let run_interval = Duration::from_secs(1) / rate.max(1);
             let mut batch = Vec::new();
             let from = self.progress.next;
@@ -424,15 +444,14 @@ impl Execution<'_> {
             None => self.refuse(index),
         }
         // Nothing runs, so the rate limit is refunded.
-        let (_, rate) = self.progress.allowed(&self.plan.options);
+        let (_, rate) = self.progress.allowed(&self.plan.options, 0);
         self.next_at = self.next_at.saturating_sub(Duration::from_secs(1) / rate.max(1));
         Ok(())
     }
 
     fn end_without_run(&mut self, index: u32) {
-        self.progress.open.retain(|open| *open != index);
+        self.progress.close(index);
         self.progress.answered += 1;
-        self.progress.ended.push(index);
     }
 
     /// Counts a dead letter as refused, because its key has changed since it was examined.

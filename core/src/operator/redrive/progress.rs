@@ -9,7 +9,8 @@ use super::{RedriveCounts, RedriveOptions, delta_decode, delta_encode};
 /// fit into the plan's note.
 pub(super) const MAX_IN_FLIGHT: usize = 128;
 
-/// The ramp-up steps, as the number of runs and their rate per second. Each step waits for all its outcomes.
+/// The ramp-up steps, as the number of runs and their rate per second. Each step waits for all its outcomes, and
+/// replaces the runs that snooze.
 const RAMP: [(u32, u32); 2] = [(3, 1), (20, 10)];
 /// After the ramp-up, the failure rate is evaluated in steps of this many outcomes.
 const STEP_SIZE: u32 = 100;
@@ -54,7 +55,10 @@ impl Progress {
     pub(super) fn counts(&self, total: usize) -> RedriveCounts {
         let Self { done, answered, failed, refused, gone, .. } = *self;
         let left = to_u32(total).saturating_sub(self.next);
-        RedriveCounts { done, answered, failed, refused, gone, under_way: to_u32(self.open.len()), left }
+        // This includes the snoozing messages that are no longer open.
+        let under_way =
+            [done, answered, failed, refused, gone].into_iter().fold(self.next, u32::saturating_sub);
+        RedriveCounts { done, answered, failed, refused, gone, under_way, left }
     }
 
     /// Describes the step of the next outcome: its size, the number of outcomes that it still needs, and its rate if
@@ -70,14 +74,23 @@ impl Progress {
         (STEP_SIZE, STEP_SIZE - outcomes % STEP_SIZE, None)
     }
 
-    /// Returns how many more runs may start before the next outcome, and the rate per second.
-    pub(super) fn allowed(&self, options: &RedriveOptions) -> (usize, u32) {
+    /// Returns how many more runs may start before the next outcome, and the rate per second. `snoozing` of the open
+    /// dead letters take no slot of a ramp step.
+    pub(super) fn allowed(&self, options: &RedriveOptions, snoozing: usize) -> (usize, u32) {
         let (max, rate) = match self.step() {
             _ if self.is_halted => (0, 1),
-            (_, outcomes_needed, Some(rate)) => (outcomes_needed as usize, rate),
+            (_, outcomes_needed, Some(rate)) => {
+                (MAX_IN_FLIGHT.min(outcomes_needed as usize + snoozing), rate)
+            }
             _ => (MAX_IN_FLIGHT, options.rate),
         };
         (max.saturating_sub(self.open.len()), rate.min(options.rate))
+    }
+
+    /// Stops waiting for the open dead letter `index`, and marks it for removal.
+    pub(super) fn close(&mut self, index: u32) {
+        self.open.retain(|open| *open != index);
+        self.ended.push(index);
     }
 
     pub(super) fn record_outcome(&mut self, has_failed: bool, options: &RedriveOptions) {
@@ -113,7 +126,7 @@ mod tests {
     fn ramp_step_waits_for_its_outcomes() {
         let allowed = |done, open| {
             Progress { open: vec![0; open], ..progress_after(vec![false; done]) }
-                .allowed(&RedriveOptions::default())
+                .allowed(&RedriveOptions::default(), 0)
         };
         assert_eq!([allowed(0, 0), allowed(1, 1), allowed(2, 1)], [(3, 1), (1, 1), (0, 1)]);
         assert_eq!([allowed(3, 0), allowed(22, 1)], [(20, 10), (0, 10)]);
@@ -127,7 +140,7 @@ mod tests {
         assert_eq!([halts(3, 4), halts(3, 5)], [false, true]);
         assert_eq!([halts(1023, 20), halts(1023, 21)], [false, true]);
         assert_eq!(
-            progress_after([true, true]).allowed(&RedriveOptions::default()).0,
+            progress_after([true, true]).allowed(&RedriveOptions::default(), 0).0,
             0,
             "a halted redrive starts no more runs"
         );

@@ -14,6 +14,7 @@ mod queues;
 mod redrive;
 mod relays;
 mod retries;
+mod snoozing_redrives;
 mod steps;
 
 use std::sync::Arc;
@@ -107,6 +108,7 @@ impl Fixture {
                 match id {
                     "later" if !is_fixed => Err(Failure::retry_after(200 * SECOND)),
                     _ if !is_fixed => Err(Failure::reject(format!("no rate for {id}"))),
+                    _ if id.starts_with("snoozes") => Err(Failure::snooze(200 * SECOND)),
                     "unwanted" => Err(Failure::ignore()),
                     _ => {
                         effects.append(id);
