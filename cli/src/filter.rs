@@ -36,8 +36,10 @@ pub(crate) struct FilterArgs {
     /// einmal-address.
     #[arg(long, value_name = "NAME[=VALUE]")]
     header: Vec<OsString>,
-    /// Match this whole record key, routing key, subject or message group, ignoring case. Write a binary key as 0x….
-    #[arg(long, alias = "key", value_name = "KEY", allow_hyphen_values = true, value_parser = not_blank)]
+    /// Match this whole ordering key, record key, routing key, subject or message group. Case matters only in a key
+    /// from a field or a format. Write a binary key as 0x….
+    #[arg(long, visible_alias = "ordering-key", alias = "key")]
+    #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = not_blank)]
     record_key: Option<String>,
     /// Match payloads that contain this text, ignoring case and escapes.
     #[arg(long, alias = "contains", value_name = "TEXT", allow_hyphen_values = true, value_parser = not_blank)]
@@ -71,7 +73,7 @@ fn group_id(text: &str) -> Result<String, &'static str> {
     }
 }
 
-fn not_blank(text: &str) -> Result<String, &'static str> {
+pub(crate) fn not_blank(text: &str) -> Result<String, &'static str> {
     not_empty(text.trim())
 }
 

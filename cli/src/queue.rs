@@ -9,7 +9,7 @@ use anyhow::Result;
 use einmal::__private::{
     ONLY_COPY_WARNING, describe_held_jobs, is_destination, is_only_copy, warning_to_run_now,
 };
-use einmal::operator::{EntryChange, EntryState, QueueEntry, RetryAction, error_heading};
+use einmal::operator::{ContentFilter, EntryChange, EntryState, QueueEntry, RetryAction, error_heading};
 use serde_json::json;
 
 use crate::args::GlobalArgs;
@@ -53,6 +53,10 @@ pub(crate) struct ListArgs {
     /// List only the entries in this state.
     #[arg(long, value_enum, requires = "queue")]
     state: Option<StateArg>,
+    /// List only the entries with this ordering key or record key. Case matters only in a key from a field or a format.
+    #[arg(long, aliases = ["key", "record-key"], value_name = "KEY", requires = "queue")]
+    #[arg(allow_hyphen_values = true, value_parser = crate::filter::not_blank)]
+    ordering_key: Option<String>,
     /// The maximum number of entries to list.
     #[arg(long, value_name = "N", default_value = "100")]
     limit: NonZeroUsize,
@@ -218,14 +222,16 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
         StateArg::Running => EntryState::Running,
     });
     store.operator.watch_deliveries(queue).await?;
+    let content = args.ordering_key.as_deref().map(|key| ContentFilter::default().record_key(key));
+    let operator = store.operator.matching(content.unwrap_or_default());
     let limit = args.limit.get();
     let mut entries = Vec::new();
     let mut after = None::<String>;
     loop {
         let page_size = (limit - entries.len()).min(500);
         let page = match &args.group {
-            Some(group) => store.operator.group_entries(queue, group, after.as_deref(), page_size).await?,
-            None => store.operator.entries(queue, state, after.as_deref(), page_size).await?,
+            Some(group) => operator.group_entries(queue, group, after.as_deref(), page_size).await?,
+            None => operator.entries(queue, state, after.as_deref(), page_size).await?,
         };
         entries.extend(page.entries);
         after = page.next;

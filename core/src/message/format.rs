@@ -28,7 +28,7 @@ pub use self::cloud_events::CloudEvents;
 pub use self::connect::KafkaConnect;
 pub use self::debezium::Debezium;
 pub(crate) use self::decoder::{
-    Decoder, EVENT_HEADER, ORDERING_KEY_HEADER, View, is_unsplit_event, with_ordering_header,
+    Decoder, EVENT_HEADER, ORDERING_KEY_HEADER, View, is_unsplit_event, short_hash, with_ordering_header,
 };
 pub use self::event::Event;
 pub(crate) use self::part::{OriginalId, Part, whole_message};

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::content::outbox_order_hash;
 use super::grouping::{Pattern, carried_names};
 use super::{Operator, archive};
 use crate::clock::Timestamp;
@@ -77,6 +78,9 @@ pub struct DeadLetterInfo {
     /// Retained so that its group is known without the delivery.
     #[serde(skip)]
     pub(super) carried_names: Vec<String>,
+    /// The hash of an outbox message's ordering key, which its delivery lacks if it also has a record key.
+    #[serde(skip)]
+    pub(super) outbox_order_hash: Option<String>,
 }
 
 impl DeadLetterInfo {
@@ -119,6 +123,7 @@ impl DeadLetterInfo {
             at: metadata.and_then(|metadata| metadata.last_at).unwrap_or(at),
             is_archived: false,
             carried_names: carried_names(listed.history.last_error.as_deref(), delivery.as_ref()),
+            outbox_order_hash: if stored.is_none() { outbox_order_hash(&listed.body) } else { None },
             delivery,
         };
         (dead_letter, stored)

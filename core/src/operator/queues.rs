@@ -284,6 +284,7 @@ impl Operator {
             let page = self.read_entries(&queue, &mut cursor, limit - entries.len()).await?;
             let calls = page
                 .into_iter()
+                .filter(|stored| self.matches_entry(&queue, &stored.listed.body))
                 .map(|stored| self.inspect_entry(&queue, stored, store_time, &in_flight))
                 .collect();
             let page = join_calls(calls).await?.into_iter().map(|inspected| inspected.entry);

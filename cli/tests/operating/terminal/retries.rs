@@ -52,6 +52,16 @@ pub(super) async fn open_store(deployment: &Deployment) -> Arc<dyn DedupStore> {
 
 /// Starts a worker whose handler requests its delays, so that only an operator ends them.
 fn deploy(test: &mut TestWorker, deployment: &Deployment, retries: DurableRetries) {
+    deploy_with_order(test, deployment, retries, None);
+}
+
+/// Orders the messages by `field`, or else by their record keys.
+fn deploy_with_order(
+    test: &mut TestWorker,
+    deployment: &Deployment,
+    retries: DurableRetries,
+    field: Option<&str>,
+) {
     let address = &deployment.address;
     test.address.clone_from(address);
     let is_fixed = Arc::clone(&test.is_fixed);
@@ -78,7 +88,11 @@ fn deploy(test: &mut TestWorker, deployment: &Deployment, retries: DurableRetrie
         } else {
             open_store(deployment).await
         };
-        let builder = WorkerBuilder::new(NoBroker, WorkerConfig::default()).lanes(Lanes::Key);
+        let builder = WorkerBuilder::new(NoBroker, WorkerConfig::default());
+        let builder = match field {
+            Some(field) => builder.order_by_field(field),
+            None => builder.lanes(Lanes::Key),
+        };
         builder.durable_retries(retries).build(store, handler).unwrap()
     });
     let (controller, source) = manual_source();
@@ -206,6 +220,27 @@ fn both_commands_that_stats_prints_for_a_held_key_release_it() {
         test.expect_exit(0, &format!("{redrive} --yes"));
         test.expect_exit(0, &format!("{archive} --yes"));
         until("the held messages", || test.effects() == ["good-a", "good-b", "invalid-a"]);
+    }
+}
+
+#[test]
+fn entries_and_dead_letters_are_found_by_their_ordering_key() {
+    for field in [None, Some("/order")] {
+        let deployment = Deployment::new(StoreKind::Sled).unwrap();
+        let mut test = TestWorker::empty();
+        let retries = DurableRetries::default().dead_letter_holds_key(true);
+        deploy_with_order(&mut test, &deployment, retries, field);
+        for (id, order) in [("invalid-a", "A-1"), ("good-a", "A-1"), ("invalid-b", "B-2"), ("good-b", "B-2")]
+        {
+            let record_key = if field.is_some() { "shop" } else { order };
+            test.deliver_record(id, record_key, json!({ "order": order }).to_string());
+        }
+        for (command, id) in [("queue list orders", "good"), ("dead-letters --list", "invalid")] {
+            let printed = test.expect_exit(0, &format!("{command} --ordering-key A-1"));
+            assert_contains(&printed, &[format!("{id}-a").as_str()]);
+            assert!(!printed.contains(&format!("{id}-b")), "{printed}");
+            assert_eq!(test.json(0, &format!("{command} --ordering-key A")), json!([]));
+        }
     }
 }
 

@@ -135,7 +135,7 @@ pub(crate) fn is_unsplit_event(delivery: &Delivery) -> bool {
         && delivery.payload().is_some_and(|payload| selected_index(delivery, &short_hash(payload)).is_some())
 }
 
-fn short_hash(bytes: &[u8]) -> String {
+pub(crate) fn short_hash(bytes: &[u8]) -> String {
     hex(Sha256::digest(bytes).get(..8).unwrap_or_default())
 }
 

@@ -461,6 +461,7 @@ impl Operator {
             && let Some(page) = scan.next_up_to(missing).await?
         {
             let page = page.into_iter().filter(|stored| stored.is_in_group(&queue, Some(group)));
+            let page = page.filter(|stored| self.matches_entry(&queue, &stored.listed.body));
             let calls =
                 page.map(|stored| self.inspect_entry(&queue, stored, store_time, &in_flight)).collect();
             entries.extend(join_calls(calls).await?.into_iter().map(|inspected| inspected.entry));
