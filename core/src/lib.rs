@@ -189,6 +189,7 @@ pub mod __private {
         endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,
     };
     pub use crate::operator::keys::is_cancelled;
+    pub use crate::operator::listing::without_payloads;
     pub use crate::operator::queues::content::reveal_entry;
     pub use crate::operator::queues::held_jobs::{describe_held_jobs, warning_to_run_now};
     pub use crate::operator::queues::holders::{describe_holders, sample_holders};

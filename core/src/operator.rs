@@ -48,7 +48,7 @@ mod groups;
 pub(crate) mod history;
 pub(crate) mod index;
 pub(crate) mod keys;
-mod listing;
+pub(crate) mod listing;
 mod markers;
 pub(crate) mod originals;
 mod overview;
@@ -190,6 +190,7 @@ pub struct Operator {
     index: Arc<index::Index>,
     snapshot: Option<Arc<index::Snapshot>>,
     content: Option<Arc<ContentFilter>>,
+    omits_payloads: bool,
     reporter: Option<progress::Reporter>,
     warning_reporter: Option<steps::WarningReporter>,
 }
@@ -216,6 +217,7 @@ impl Operator {
             index: Arc::default(),
             snapshot: None,
             content: None,
+            omits_payloads: false,
             reporter: None,
             warning_reporter: None,
         }

@@ -2,6 +2,7 @@
 
 pub(crate) mod groups;
 
+use einmal::__private::without_payloads;
 use einmal::Timestamp;
 use einmal::operator::{DeadLetterInfo, error_heading};
 use maud::{Markup, html};
@@ -30,7 +31,7 @@ async fn render(context: RequestContext) -> PageResult {
     let params = filter::params(&context.query);
     let pager = Pager::read(&context.query, "page", PAGE_SIZE)?;
     let group_pager = Pager::read(&context.query, "group_page", GROUPS_PER_PAGE)?;
-    let operator = filter::operator(&context)?;
+    let operator = without_payloads(&filter::operator(&context)?);
     let mut page = operator.dead_letter_page(&filter, pager.offset(usize::MAX), PAGE_SIZE).await?;
     if page.dead_letters.is_empty() && page.total > 0 {
         page = operator.dead_letter_page(&filter, pager.offset(page.total), PAGE_SIZE).await?;

@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal};
 
 use anyhow::Result;
+use einmal::__private::without_payloads;
 use einmal::operator::{DeadLetterInfo, DeadLetterKind, Filter, Task, error_chain, error_heading};
 use serde::Serialize;
 
@@ -55,7 +56,8 @@ pub(super) async fn print(
     }
     // On a terminal, the rows themselves show the progress, and a progress line would overwrite them.
     let is_terminal = io::stdout().is_terminal();
-    let operator = store.operator.clone().with_progress(move |progress| {
+    let operator = if args.payload { store.operator.clone() } else { without_payloads(&store.operator) };
+    let operator = operator.with_progress(move |progress| {
         if !(is_terminal && matches!(progress.task, Task::Exporting)) {
             progress::report(progress);
         }

@@ -11,6 +11,7 @@ mod erasure;
 mod expiry;
 #[cfg(feature = "serve")]
 mod held_jobs;
+mod large_payloads;
 mod missing_ids;
 mod output;
 mod reruns;

@@ -38,6 +38,14 @@ pub(super) fn dead_letter(row: &Listed, at: Timestamp) -> (DeadLetterInfo, Optio
     (DeadLetterInfo { is_archived: true, ..dead_letter }, stored)
 }
 
+/// Works like [`Content::complete_start`] for the start of a row of the archive.
+pub(super) fn complete_start(start: &[u8]) -> Option<Bytes> {
+    let ((queue, at, _body_len), body) =
+        postcard::take_from_bytes::<(String, Timestamp, usize)>(start).ok()?;
+    let archived = Archived { queue, at, body: Content::complete_start(body)? };
+    postcard::to_allocvec(&archived).ok().map(Bytes::from)
+}
+
 impl Operator {
     /// Moves dead letters into the archive, and returns how many still existed. Their keys stay marked as failed.
     ///

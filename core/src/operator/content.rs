@@ -92,6 +92,10 @@ impl Operator {
         Self { content: (content != ContentFilter::default()).then(|| Arc::new(content)), ..self.clone() }
     }
 
+    pub(super) fn searches_payloads(&self) -> bool {
+        self.content.as_ref().is_some_and(|content| content.payload.is_some())
+    }
+
     pub(super) fn matches_content(&self, dead_letter: &DeadLetterInfo) -> bool {
         self.content.as_ref().is_none_or(|content| content.matches(dead_letter))
     }

@@ -265,7 +265,7 @@ impl Operator {
             for (queue, matches) in all.iter().enumerate() {
                 let positions: Vec<_> =
                     wanted.range((queue, 0)..(queue + 1, 0)).map(|(_, position)| *position).collect();
-                let mut reader = Reader::new(self, &matches.view, &positions);
+                let mut reader = Reader::new(self, &matches.view, &positions).with_payloads(false);
                 for position in positions {
                     if let Some(example) = reader.read(position).await? {
                         examples.insert((queue, position), DeadLetterInfo { delivery: None, ..example });

@@ -23,7 +23,19 @@ pub struct DeadLetterPage {
     pub groups: Vec<Group>,
 }
 
+/// Returns an operator for lists that show no payloads. The payloads of its dead letters are meaningless, because an
+/// embedded store then reads only the start of each message.
+#[must_use]
+pub fn without_payloads(operator: &Operator) -> Operator {
+    Operator { omits_payloads: true, ..operator.clone() }
+}
+
 impl Operator {
+    /// Returns whether its lists and exports must read whole payloads.
+    pub(super) fn lists_payloads(&self) -> bool {
+        !self.omits_payloads || self.searches_payloads()
+    }
+
     /// Returns the first dead letters that match `filter`, with their messages. It returns at most `limit` of them,
     /// and about 64 MiB.
     ///
@@ -79,7 +91,7 @@ impl Operator {
         let mut list = Vec::new();
         let mut bytes = 0;
         for Matches { view, positions, .. } in all {
-            let mut reader = Reader::new(self, &view, &positions);
+            let mut reader = Reader::new(self, &view, &positions).with_payloads(self.lists_payloads());
             for position in positions {
                 let Some(dead_letter) = reader.read(position).await? else { continue };
                 bytes += dead_letter.delivery.as_ref().map_or(0, Delivery::size);

@@ -80,6 +80,7 @@ pub(super) struct Reader {
     operator: Operator,
     view: Arc<View>,
     rows: NumberedRows,
+    needs_payloads: bool,
 }
 
 impl Reader {
@@ -87,7 +88,12 @@ impl Reader {
     pub(super) fn new(operator: &Operator, view: &Arc<View>, positions: &[usize]) -> Self {
         let numbers = positions.iter().filter_map(|&position| Some(view.get(position)?.row.number));
         let rows = operator.rows_by_number(&view.queue, numbers.collect());
-        Self { operator: operator.clone(), view: Arc::clone(view), rows }
+        Self { operator: operator.clone(), view: Arc::clone(view), rows, needs_payloads: true }
+    }
+
+    /// See [`NumberedRows::with_payloads`].
+    pub(super) fn with_payloads(self, needs_payloads: bool) -> Self {
+        Self { rows: self.rows.with_payloads(needs_payloads), needs_payloads, ..self }
     }
 
     /// Returns `None` if the dead letter has been removed since the view was made.
@@ -95,7 +101,9 @@ impl Reader {
         let Some(summary) = self.view.get(position) else { return Ok(None) };
         let Some(row) = self.rows.seek(summary.row.number).await? else { return Ok(None) };
         let (mut dead_letter, _) = self.operator.decode_row(&self.view.queue, &row);
-        self.operator.load_payload(&mut dead_letter).await?;
+        if self.needs_payloads {
+            self.operator.load_payload(&mut dead_letter).await?;
+        }
         // A time that is derived from the row's age differs slightly on each read.
         Ok(Some(DeadLetterInfo { at: summary.row.at(), ..dead_letter }))
     }
@@ -124,8 +132,8 @@ impl Operator {
             .summaries()
             .filter_map(|(position, summary)| query.may_match(summary).then_some(position))
             .collect();
-        let mut reader =
-            (query.needs_rows() || self.content.is_some()).then(|| Reader::new(self, &view, &candidates));
+        let mut reader = (query.needs_rows() || self.content.is_some())
+            .then(|| Reader::new(self, &view, &candidates).with_payloads(self.searches_payloads()));
         let is_repeated = |position: &usize| {
             view.get(*position)
                 .is_some_and(|Summary { row, label, .. }| label.has_unique_id && view.is_repeated(row.id()))

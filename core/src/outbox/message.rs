@@ -310,6 +310,20 @@ impl Content {
         address
     }
 
+    /// Turns the `start` of an encoding into a complete one. A sample takes the place of the payload: its length and
+    /// its first bytes, which tell most payloads apart. Returns `None` if `start` ends before that.
+    pub(crate) fn complete_start(start: &[u8]) -> Option<Bytes> {
+        const SAMPLE_LEN: usize = 1024;
+        type Field<'a> = Option<&'a [u8]>;
+        type Pairs<'a> = Vec<(&'a [u8], &'a [u8])>;
+        type BeforePayload<'a> =
+            (Field<'a>, Field<'a>, Option<i32>, Field<'a>, Field<'a>, Pairs<'a>, Pairs<'a>);
+        let [VERSION | SHARED_VERSION, fields @ ..] = start else { return None };
+        let (before_payload, rest) = postcard::take_from_bytes::<BeforePayload<'_>>(fields).ok()?;
+        let sample = Some(rest.get(..SAMPLE_LEN)?);
+        postcard::to_allocvec(&(VERSION, before_payload, sample)).ok().map(Bytes::from)
+    }
+
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let [version @ (VERSION | SHARED_VERSION), fields @ ..] = body else { return None };
         let (content, rest): (Self, _) = postcard::take_from_bytes(fields).ok()?;

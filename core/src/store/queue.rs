@@ -48,6 +48,9 @@ pub use take::{
     EntryLocation, MAX_RUN, Shard, ShardAssignment, ShardLease, Take, Taken, TakenBatch, Verdict,
 };
 
+/// The length at which `__private_read_dead_letter_starts` may cut a body.
+pub(crate) const BODY_START_LEN: usize = 14 * 1024;
+
 /// A set of named, durable queues. A store provides it through [`DedupStore::queue`](crate::DedupStore::queue).
 ///
 /// Producers add entries with [`settle_with`](Self::settle_with), [`push`](Self::push) or [`accept`](Self::accept).
@@ -248,6 +251,17 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Option<Vec<Option<Listed>>>, StoreError> {
         let _ = (queue, numbers);
         Ok(None)
+    }
+
+    /// Works like [`read_dead_letters`](Self::read_dead_letters), but may cut each body after 14 KiB. A store that runs
+    /// in the worker's process does, so that a listing does not load whole payloads into the worker's memory.
+    #[doc(hidden)]
+    async fn __private_read_dead_letter_starts(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>, StoreError> {
+        self.read_dead_letters(queue, numbers).await
     }
 
     /// Works like [`list`](Self::list) for waiting entries, and also returns how much of each entry's

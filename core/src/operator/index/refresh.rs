@@ -121,7 +121,7 @@ impl<'a> Refresh<'a> {
 
         let mut done = 0;
         let total = missing.len() as u64;
-        let mut rows = self.operator.rows_by_number(self.queue, missing);
+        let mut rows = self.operator.rows_by_number(self.queue, missing).with_payloads(false);
         self.slots.reserve(numbers.len());
         for (&number, slot) in numbers.iter().zip(slots) {
             match slot {

@@ -5,8 +5,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::error::StoreError;
-use crate::operator::Operator;
-use crate::store::queue::{ListKind, Listed, QueueName};
+use crate::operator::{Operator, archive};
+use crate::outbox::Content;
+use crate::store::queue::{BODY_START_LEN, ListKind, Listed, QueueName};
+use crate::store::system_tables::archive_queue;
 use crate::store::timed::TimedStore;
 
 pub(super) const BATCH_SIZE: usize = 256;
@@ -22,9 +24,15 @@ pub(in crate::operator) struct NumberedRows {
     covered: Option<u64>,
     /// The cursor of the scan, once there is one.
     after: Option<Bytes>,
+    needs_payloads: bool,
 }
 
 impl NumberedRows {
+    /// Unless payloads are needed, a long payload may be replaced by a sample. Such a row must never be stored or run.
+    pub(in crate::operator) fn with_payloads(self, needs_payloads: bool) -> Self {
+        Self { needs_payloads, ..self }
+    }
+
     /// Returns the dead letter `number`, if it exists. Numbers must be requested in ascending order.
     pub(in crate::operator) async fn seek(&mut self, number: u64) -> Result<Option<Listed>, StoreError> {
         while self.covered < Some(number) {
@@ -32,7 +40,20 @@ impl NumberedRows {
         }
         self.buffer.drain(..self.buffer.partition_point(|row| row.number < number));
         let exists = self.buffer.front().is_some_and(|row| row.number == number);
-        Ok(if exists { self.buffer.pop_front() } else { None })
+        if !exists {
+            return Ok(None);
+        }
+        // The row stays in the buffer until it is complete, so that a failed call can be repeated.
+        if let Some(row) = self.buffer.front_mut()
+            && !self.needs_payloads
+            && row.body.len() == BODY_START_LEN
+        {
+            let Some(body) = Box::pin(complete_body(&self.store, &self.queue, row)).await? else {
+                return Ok(None);
+            };
+            row.body = body;
+        }
+        Ok(self.buffer.pop_front())
     }
 
     async fn read_from(&mut self, number: u64) -> Result<(), StoreError> {
@@ -40,7 +61,12 @@ impl NumberedRows {
         if self.after.is_none() {
             let later = self.numbers.iter().skip(self.numbers.partition_point(|other| *other <= number));
             let batch: Vec<_> = [number].into_iter().chain(later.copied()).take(BATCH_SIZE).collect();
-            let rows = self.store.call(queue_store.read_dead_letters(&self.queue, batch.clone())).await?;
+            let read = if self.needs_payloads {
+                queue_store.read_dead_letters(&self.queue, batch.clone())
+            } else {
+                queue_store.__private_read_dead_letter_starts(&self.queue, batch.clone())
+            };
+            let rows = self.store.call(read).await?;
             if let Some(rows) = rows.filter(|rows| !rows.is_empty()) {
                 self.covered = batch.into_iter().take(rows.len()).next_back();
                 self.buffer = rows.into_iter().flatten().collect();
@@ -56,12 +82,41 @@ impl NumberedRows {
     }
 }
 
+/// Returns a decodable body for a `row` that the store may have cut, or `None` if the row has been removed since.
+async fn complete_body(
+    store: &TimedStore,
+    queue: &QueueName,
+    row: &Listed,
+) -> Result<Option<Bytes>, StoreError> {
+    let is_archived = *queue == archive_queue();
+    let body =
+        if is_archived { archive::complete_start(&row.body) } else { Content::complete_start(&row.body) };
+    if body.is_some() {
+        return Ok(body);
+    }
+    // The fields before its payload are too long, or it is damaged.
+    let whole = store.call(store.queue_store()?.read_dead_letters(queue, vec![row.number])).await?;
+    Ok(match whole {
+        Some(mut rows) => rows.pop().flatten().map(|row| row.body),
+        // This store is scanned, so the row was not cut.
+        None => Some(row.body.clone()),
+    })
+}
+
 impl Operator {
     /// Returns a cursor over the dead letters of `queue` that have these ascending `numbers`.
     pub(in crate::operator) fn rows_by_number(&self, queue: &QueueName, numbers: Vec<u64>) -> NumberedRows {
         let store = self.store.clone();
         let queue = queue.clone();
-        NumberedRows { store, queue, numbers, buffer: VecDeque::new(), covered: None, after: None }
+        NumberedRows {
+            store,
+            queue,
+            numbers,
+            buffer: VecDeque::new(),
+            covered: None,
+            after: None,
+            needs_payloads: true,
+        }
     }
 
     /// Returns the numbers of all dead letters of `queue`, or `None` if the store can't list them.

@@ -136,7 +136,8 @@ impl Walk {
         self.wanted = chosen.filter_map(|(number, (is_read, at))| is_read.then_some((*number, at))).collect();
         self.rows = self
             .operator
-            .rows_by_number(&self.queue, self.wanted.iter().map(|(number, _)| *number).collect());
+            .rows_by_number(&self.queue, self.wanted.iter().map(|(number, _)| *number).collect())
+            .with_payloads(self.operator.lists_payloads());
         self.done += numbers.len() - self.wanted.len();
         self.reached = last;
         Ok(last.checked_add(1).map_or(Cursor::End, Cursor::Number))

@@ -65,7 +65,9 @@ impl Export {
             if self.pending.is_none() {
                 self.pending = walk.next_in_page().await?;
             }
-            if let Some(visited) = &mut self.pending {
+            if let Some(visited) = &mut self.pending
+                && self.operator.lists_payloads()
+            {
                 self.operator.load_payload(&mut visited.dead_letter).await?;
             }
             let Some(Visited { dead_letter, has_unique_id }) = self.pending.take() else {

@@ -25,9 +25,9 @@ use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
-    History, InOrderQueue, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName,
-    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    AcceptAnswer, AcceptRequest, AmendRequest, BODY_START_LEN, Counts, EndDelayRequest, Entry, EntryId,
+    EntryLocation, History, InOrderQueue, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges,
+    QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use crate::store::system_tables::is_internal;
 
@@ -245,7 +245,18 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         numbers: Vec<u64>,
     ) -> Result<Option<Vec<Option<Listed>>>> {
         let queue = queue.clone();
-        self.access(0, move |access| access.read_dead_letters(&queue, numbers)).await.map(Some)
+        self.access(0, move |access| access.read_dead_letters(&queue, numbers, usize::MAX)).await.map(Some)
+    }
+
+    async fn __private_read_dead_letter_starts(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>> {
+        let queue = queue.clone();
+        self.access(0, move |access| access.read_dead_letters(&queue, numbers, BODY_START_LEN))
+            .await
+            .map(Some)
     }
 
     async fn list_waiting(

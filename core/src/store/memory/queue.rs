@@ -189,7 +189,7 @@ impl QueueStore for MemoryStore {
         queue: &QueueName,
         numbers: Vec<u64>,
     ) -> Result<Option<Vec<Option<Listed>>>> {
-        self.access(|access| access.read_dead_letters(queue, numbers)).map(Some)
+        self.access(|access| access.read_dead_letters(queue, numbers, usize::MAX)).map(Some)
     }
 
     async fn list_waiting(

@@ -276,9 +276,10 @@ impl QueueAccess<'_> {
         &self,
         queue: &QueueName,
         numbers: Vec<u64>,
+        max_body_len: usize,
     ) -> Result<Vec<Option<Listed>>> {
         let Some(lists) = self.queues.lists.get(queue) else { return Ok(vec![None; numbers.len()]) };
-        lists.read_dead_letters(self.rows, numbers, self.now)
+        lists.read_dead_letters(self.rows, numbers, max_body_len, self.now)
     }
 
     /// Removes dead letters, and returns how many were found. They are requeued if `requeue` is set, and deleted

@@ -408,6 +408,18 @@ impl QueueStore for SocketStore {
         self.request(Request::ReadDeadLetters(queue.clone(), numbers)).await
     }
 
+    async fn __private_read_dead_letter_starts(
+        &self,
+        queue: &QueueName,
+        numbers: Vec<u64>,
+    ) -> Result<Option<Vec<Option<Listed>>>> {
+        match self.request(Request::ReadDeadLetterStarts(queue.clone(), numbers.clone())).await {
+            // A worker of 0.1.10 does not know this request.
+            Err(_) => self.read_dead_letters(queue, numbers).await,
+            rows => rows,
+        }
+    }
+
     async fn list_waiting(
         &self,
         queue: &QueueName,

@@ -85,6 +85,7 @@ pub(super) enum Request {
     RemoveStep(DedupKey, String, Fence),
     KeysWithSteps(Option<Bytes>, usize),
     EraseOutcome(DedupKey, Fence),
+    ReadDeadLetterStarts(QueueName, Vec<u64>),
 }
 
 /// One of the responses to [`Request::Backup`]. They continue until `End` or an error.

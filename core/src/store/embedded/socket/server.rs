@@ -244,6 +244,9 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::ReadDeadLetters(name, numbers) => {
             single_response(queue.read_dead_letters(&name, numbers).await?)
         }
+        Request::ReadDeadLetterStarts(name, numbers) => {
+            single_response(queue.__private_read_dead_letter_starts(&name, numbers).await?)
+        }
         Request::ListWaiting(name, after, limit) => {
             single_response(queue.list_waiting(&name, after, limit).await?)
         }

@@ -200,13 +200,19 @@ impl KeyBuilder {
     }
 
     pub(super) fn body(&self, rows: &dyn Rows, row: &Row) -> Result<Bytes> {
+        self.body_up_to(rows, row, usize::MAX)
+    }
+
+    /// Reads only the chunks that hold the first `max_len` bytes of a long body.
+    pub(super) fn body_up_to(&self, rows: &dyn Rows, row: &Row, max_len: usize) -> Result<Bytes> {
         if row.chunked_under.is_none() {
             return Ok(row.inline_body.clone());
         }
         let mut body = BytesMut::new();
-        for key in self.chunk_keys(row) {
+        for key in self.chunk_keys(row).take(max_len.div_ceil(CHUNK_LEN)) {
             body.extend_from_slice(&rows.get(&key)?.ok_or_else(undecodable_error)?);
         }
+        body.truncate(max_len);
         Ok(body.freeze())
     }
 

@@ -89,6 +89,7 @@ impl QueueLists {
         &self,
         rows: &dyn Rows,
         numbers: Vec<u64>,
+        max_body_len: usize,
         now: Timestamp,
     ) -> Result<Vec<Option<Listed>>> {
         let mut found = Vec::new();
@@ -98,7 +99,7 @@ impl QueueLists {
                 found.push(None);
                 continue;
             };
-            let body = self.keys.body(rows, &row)?;
+            let body = self.keys.body_up_to(rows, &row, max_body_len)?;
             bytes += body.len();
             let Row { id, at, history, reason, .. } = row;
             found.push(Some(Listed { number, id, body, age: now.since(at), history, reason }));
