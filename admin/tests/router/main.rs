@@ -7,6 +7,7 @@ mod actions;
 mod dead_letters;
 mod fixture;
 mod message;
+mod on_call;
 mod overview;
 mod pages;
 mod payloads;

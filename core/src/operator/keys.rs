@@ -135,6 +135,18 @@ pub fn is_cancelled(key: &Key) -> bool {
     key.reason == Some(cancelled.code()) && key.detail.as_deref() == cancelled.detail()
 }
 
+/// Names the state of `record` as the command and the admin page do.
+fn state_label(record: &Record) -> &'static str {
+    match &record.phase {
+        Phase::InProgress { stage: Stage::Run, .. } => "in progress",
+        Phase::InProgress { .. } | Phase::Owed(_) => "being dead-lettered",
+        Phase::Released { .. } => "waiting to run",
+        Phase::Completed(_) => "completed",
+        Phase::Failed(failed) if failed.reason == FailReason::cancelled() => "cancelled",
+        Phase::Failed(_) => "failed",
+    }
+}
+
 /// One page of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -216,6 +228,17 @@ impl Decision {
             Self::Fail => "fail",
             Self::Release => "release",
         }
+    }
+
+    /// Describes the decision for the audit log. The label keeps the state from reading like the action.
+    fn describe(self, previous_state: &str) -> String {
+        let action = match self {
+            Self::Forget => "forget the message",
+            Self::Force(_) => "let the message run again",
+            Self::Fail => "mark the message as failed",
+            Self::Release => "end the message's wait",
+        };
+        format!("{action}; previous state: {previous_state}")
     }
 
     /// Describes the consequence, for a confirmation prompt.
@@ -372,7 +395,7 @@ impl Operator {
             }
             let had_errors = decision == Decision::Forget && self.forget_errors(key).await?;
             let only_requested = !had_errors && steps_up_to.is_none();
-            match self.append_audit(actor, decision.name(), "it had no record".to_owned(), Some(key)).await {
+            match self.append_audit(actor, decision.name(), decision.describe("no record"), Some(key)).await {
                 // Such a store has refused the request for a rerun too, so nothing has changed.
                 Err(error)
                     if only_requested
@@ -382,7 +405,7 @@ impl Operator {
             let is_changed = self.reset_steps(key, steps_up_to, decision).await?;
             return Ok(if is_changed { Decided::Done } else { Decided::Absent });
         };
-        self.record(actor, decision.name(), format!("it was {}", record.phase_name()), Some(key)).await?;
+        self.record(actor, decision.name(), decision.describe(state_label(&record)), Some(key)).await?;
         let decided = match decision {
             Decision::Forget => match refusal {
                 Some(refusal) => refusal,
@@ -436,7 +459,7 @@ impl Operator {
             Some(_) if decision == Decision::Release => Ok(REFUSED_NOT_RUN),
             Some(Sent::ToWorker { refusal_to_fail: Some(reason) }) => Ok(Decided::Refused(reason)),
             Some(Sent::ToWorker { refusal_to_fail: None }) => {
-                self.record(actor, decision.name(), "it had not run yet".to_owned(), Some(key)).await?;
+                self.record(actor, decision.name(), decision.describe("not run yet"), Some(key)).await?;
                 let reason = FailReason::by_operator(&actor.who, &actor.why);
                 Ok(self.claim_and_release(key, None, Some(reason)).await?)
             }

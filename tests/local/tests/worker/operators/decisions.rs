@@ -77,7 +77,7 @@ async fn key_failed_by_an_operator_is_dead_lettered_without_running() {
     let entry = &history.audit[0];
     assert_eq!(
         (&entry.actor, entry.action.as_str(), entry.what.as_str()),
-        (&ada(), "fail", "it was released")
+        (&ada(), "fail", "mark the message as failed; previous state: waiting to run")
     );
     fixture.assert_effects(&[]);
 }
