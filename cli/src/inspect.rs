@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
+use einmal::__private::is_cancelled;
 use einmal::operator::{AuditEntry, Key, Operator, Report, error_heading};
 use einmal::store::{RecordQuery, State};
 use serde::Serialize;
@@ -44,7 +45,7 @@ enum StateArg {
     // `owed` is the name of this state in the JSON output.
     #[value(aliases = ["owed", "being-dead-lettered"])]
     DeadLetterPending,
-    /// The message has been dead-lettered.
+    /// The message has been dead-lettered or cancelled.
     Failed,
     /// The message has been processed.
     Completed,
@@ -87,6 +88,9 @@ async fn keys(operator: &Operator, mut query: RecordQuery, limit: usize) -> Resu
 }
 
 pub(crate) fn reason(key: &Key) -> Option<String> {
+    if is_cancelled(key) {
+        return Some("cancelled".to_owned());
+    }
     let detail = key.detail.as_deref().map(error_heading);
     key.reason.map(|code| detail.map_or(code.to_owned(), |detail| format!("{code}: {detail}")))
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use einmal::__private::is_cancelled;
 use einmal::Timestamp;
 use einmal::operator::{Key, error_heading};
 use einmal::store::{RecordQuery, State};
@@ -114,7 +115,12 @@ pub(crate) const fn explain_state(state: State) -> &'static str {
     }
 }
 
-pub(crate) fn state(state: State) -> Markup {
+/// The store records a cancelled job as failed, although nothing went wrong.
+pub(crate) fn state_of(key: &Key) -> Markup {
+    if is_cancelled(key) { badge("", "cancelled") } else { state(key.state) }
+}
+
+fn state(state: State) -> Markup {
     html! { @for (_, _, text, tone) in STATES.iter().filter(|(known, ..)| *known == state) { (badge(tone, text)) } }
 }
 
@@ -128,13 +134,15 @@ pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {
             @if let Some(from) = key.not_before {
                 "may run again " @if from > key.now { (relative_time(from, key.now)) } @else { "now" }
             }
-            @if let Some(reason) = key.reason { " " (reason_label(reason)) }
-            @if let Some(detail) = &key.detail { ": " (short_text(&*error_heading(detail))) }
+            @if !is_cancelled(key) {
+                @if let Some(reason) = key.reason { " " (reason_label(reason)) }
+                @if let Some(detail) = &key.detail { ": " (short_text(&*error_heading(detail))) }
+            }
             @if let (State::Completed, Some(at)) = (key.state, key.ended_at) { "done " (relative_time(at, key.now)) }
         };
         let scope = short_text(key.key.scope().as_str());
         let attempts = cell(number(key.counters.attempts()));
-        [message_link(&key.key), scope, state(key.state), details, attempts, relative_time(key.first_at, key.now)]
+        [message_link(&key.key), scope, state_of(key), details, attempts, relative_time(key.first_at, key.now)]
     });
     table(["ID", "Scope", "State", "Details", "#Failed attempts", "Started"], rows, if_empty)
 }

@@ -142,12 +142,14 @@ pub(crate) fn key_details(key: &Key) -> Markup {
         true => "The message was cancelled. The store has no copy of it, and skips its duplicates.",
         false => keys::explain_state(key.state),
     };
+    let reason = key.reason.filter(|_| !is_cancelled(key));
+    let error = key.detail.as_ref().filter(|_| !is_cancelled(key));
     facts([
         ("ID", Some(html! { span.id { (short_text(key.key.id().as_str())) } })),
         ("Scope", Some(short_text(key.key.scope().as_str()))),
-        ("State", Some(html! { (keys::state(key.state)) " " span.quiet { (explanation) } })),
-        ("Reason", key.reason.map(reason_label).map(cell)),
-        ("Error", key.detail.as_ref().map(|error| long_text(&*error_heading(error)))),
+        ("State", Some(html! { (keys::state_of(key)) " " span.quiet { (explanation) } })),
+        ("Reason", reason.map(reason_label).map(cell)),
+        ("Error", error.map(|error| long_text(&*error_heading(error)))),
         ("Worker", key.owner.as_ref().map(short_text)),
         ("Locked until", time(key.lease_until)),
         ("May run again", time(key.not_before)),

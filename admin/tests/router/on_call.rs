@@ -1,6 +1,19 @@
 //! Tests that the pages say what is true to someone on call, and always offer a way to continue.
 
+use std::time::Duration;
+
+use einmal::jobs::{Job, Jobs};
+
 use crate::fixture::{Fixture, confirm, open};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// Returns a fixture whose queue `jobs:invoices` has this job, and no worker.
+async fn with_job(job: Job) -> Fixture {
+    let fixture = Fixture::new().await;
+    Jobs::builder(fixture.store.clone(), "invoices").build().unwrap().enqueue(job).await.unwrap();
+    fixture
+}
 
 #[tokio::test]
 async fn audit_log_names_the_action_and_labels_the_previous_state() {
@@ -11,4 +24,18 @@ async fn audit_log_names_the_action_and_labels_the_previous_state() {
         "let the message run again; previous state: completed",
         "mark the message as failed; previous state: waiting to run",
     ]);
+}
+
+#[tokio::test]
+async fn cancelled_job_is_shown_as_cancelled() {
+    let router = with_job(Job::new("later", "").after(DAY)).await.router();
+    confirm(&router, "/cancel?queue=jobs:invoices&entry=later", "").await;
+    for (path, start) in
+        [("/message?scope=jobs:invoices&id=later", "<h1>"), ("/keys?state=failed", "<tbody>")]
+    {
+        let page = open(&router, path).await;
+        let html = page.after(start);
+        assert!(html.contains(">cancelled</span>"), "{html}");
+        assert!(!html.contains(">failed</span>") && !html.contains("Rejected"), "{html}");
+    }
 }

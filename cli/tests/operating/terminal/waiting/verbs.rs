@@ -329,6 +329,10 @@ fn delayed_job_from_the_outbox_is_not_failed_and_can_be_cancelled() {
     }
     site.expect_exit(0, "queue cancel jobs:invoices later --yes");
     assert_contains(&site.expect_exit(0, "get jobs:invoices later"), &["cancelled", "remembered until"]);
+    for line in ["get jobs:invoices later", "list failed"] {
+        let printed = site.expect_exit(0, line);
+        assert!(printed.contains("cancelled") && !printed.contains("rejected"), "{printed}");
+    }
 }
 
 #[test]
