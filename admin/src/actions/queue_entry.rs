@@ -10,6 +10,7 @@ use super::{Confirmation, redirect_with_notice};
 use crate::components::facts;
 use crate::context::{PageResult, RequestContext};
 use crate::pages::queue;
+use crate::pages::queues::pause_notice;
 use crate::problem::Problem;
 use crate::text::{long_text, short_text};
 
@@ -47,7 +48,10 @@ pub(crate) async fn confirm_run_now(context: RequestContext) -> PageResult {
         Some(_) => "Run this job now",
         None => "Send this message now",
     };
+    let (queue, _) = target(&context)?;
+    let pause = pause_notice(&context, queue).await?;
     let effect = html! {
+        (pause)
         p { (warning_to_run_now(&entry).unwrap_or("The rest of its delay is skipped.")) }
         @if is_for_destination(&context).await? { p { (RELAY_PAUSE) } }
     };

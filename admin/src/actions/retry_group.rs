@@ -8,6 +8,7 @@ use super::queue_entry::RELAY_PAUSE;
 use super::{Confirmation, redirect_with_notice};
 use crate::components::{cell, facts};
 use crate::context::{PageResult, RequestContext};
+use crate::pages::queues::pause_notice;
 use crate::params::Params;
 use crate::problem::Problem;
 use crate::text::{long_text, number, short_text};
@@ -47,6 +48,7 @@ pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> Pag
     let group = retries.groups.iter().find(|group| group.id == id);
     let group =
         group.ok_or_else(|| Problem::missing("No message has this error any more. Nothing was done."))?;
+    let pause = pause_notice(&context, queue).await?;
     let about = if retries.counts.is_estimate { "about " } else { "" };
     let facts = facts([
         ("Queue", Some(short_text(queue))),
@@ -61,7 +63,7 @@ pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> Pag
     let is_destructive = action == RetryAction::DeadLetter;
     let confirmation = Confirmation {
         title: format!("{} these messages now", if is_destructive { "Dead-letter" } else { "Retry" }),
-        effect: html! { (facts) p { (action.effect()) } @if is_destination { p { (RELAY_PAUSE) } } },
+        effect: html! { (facts) (pause) p { (action.effect()) } @if is_destination { p { (RELAY_PAUSE) } } },
         fields: html! {},
         cancel: list.link("queue"),
         target: list.with("group", id).link(path(action)),

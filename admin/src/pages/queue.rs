@@ -55,8 +55,10 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         None => "No messages.",
     };
     let page_link = |after: &str| query.only(&PARAMS).with("after", after).link("queue");
+    let pause = super::queues::pause_notice(&context, queue).await?;
     let body = html! {
         h1 { span.quiet { "Queue " } (short_text(queue)) }
+        (pause)
         (retries::card(&context, &retries, is_destination))
         nav.pills aria-label="States" {
             @for (state, name) in STATES {

@@ -2,7 +2,7 @@
 
 use einmal::__private::is_destination;
 use einmal::operator::{Operator, Pause, Queue};
-use maud::html;
+use maud::{Markup, html};
 
 use crate::components::{badge, cell, table};
 use crate::context::{PageResult, RequestContext};
@@ -27,6 +27,24 @@ pub(crate) async fn paused<'a>(
         }
     }
     Ok(paused)
+}
+
+/// Warns that nothing in `queue` runs, if a pause stops it.
+pub(crate) async fn pause_notice(context: &RequestContext, queue: &str) -> Result<Markup, Problem> {
+    let pauses = context.operator().pauses().await?;
+    let Some(pause) = pauses.iter().find(|pause| pause.holds_queue(queue)) else { return Ok(html! {}) };
+    if is_destination(context.operator(), queue).await? {
+        return Ok(html! {});
+    }
+    Ok(html! {
+        p.notice.warn #paused {
+            strong { (short_text(pause.scope.as_str())) " is paused." }
+            " Nothing in this queue runs until the scope is resumed, even if it is due."
+            @if context.can_operate() {
+                " " a href=(Params::new("scope", pause.scope.as_str()).link("resume")) { "Resume…" }
+            }
+        }
+    })
 }
 
 /// Returns whether nobody reads a queue that has due messages and is not `paused`.

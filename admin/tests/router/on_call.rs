@@ -39,3 +39,16 @@ async fn cancelled_job_is_shown_as_cancelled() {
         assert!(!html.contains(">failed</span>") && !html.contains("Rejected"), "{html}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn run_now_in_a_paused_queue_says_that_nothing_runs() {
+    let router = with_job(Job::new("later", "").after(DAY)).await.router();
+    for (action, is_paused) in [("pause", true), ("resume", false)] {
+        let path = format!("/{action}?scope=jobs:invoices");
+        assert_eq!(confirm(&router, &path, "").await.status, 303);
+        for path in ["/run-now?queue=jobs:invoices&entry=later", "/queue?queue=jobs:invoices"] {
+            let text = open(&router, path).await.visible();
+            assert_eq!(text.contains("Nothing in this queue runs"), is_paused, "{text}");
+        }
+    }
+}
