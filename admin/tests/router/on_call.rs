@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
+use einmal::{Backoff, Context, Failure, Policy};
+use einmal_services::wait::until_async;
 
 use crate::fixture::{Fixture, confirm, open};
 
 const DAY: Duration = Duration::from_secs(86_400);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a fixture whose queue `jobs:invoices` has this job, and no worker.
 async fn with_job(job: Job) -> Fixture {
@@ -51,4 +54,34 @@ async fn run_now_in_a_paused_queue_says_that_nothing_runs() {
             assert_eq!(text.contains("Nothing in this queue runs"), is_paused, "{text}");
         }
     }
+}
+
+/// Returns a fixture whose job `stuck` has failed, and waits long for its retry.
+async fn with_retrying_job() -> Fixture {
+    let clock = einmal_test_support::clock::SkippingClock::default();
+    let store = einmal::MemoryStore::new(einmal::MemoryConfig::default(), clock.shared());
+    let operator = einmal::operator::Operator::new(store.clone()).with_clock(clock.shared());
+    let jobs = Jobs::builder(store.clone(), "invoices").clock(clock.shared()).build().unwrap();
+    jobs.enqueue(Job::new("stuck", "")).await.unwrap();
+    let fixture = Fixture { store, operator, ..Fixture::new().await };
+    let handler = |_: Context| async { Err::<(), _>(Failure::retry("the bank is down")) };
+    let backoff = Backoff::doubling(DAY / 24, DAY / 24);
+    let worker =
+        jobs.worker().policy(Policy::builder().backoff(backoff).build().unwrap()).handle(handler).unwrap();
+    tokio::spawn(async move { worker.run(Default::default()).await });
+    let has_failed = async || !fixture.operator.retries("jobs:invoices").await.unwrap().groups.is_empty();
+    until_async("the failure", TIMEOUT, has_failed).await;
+    fixture
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_scope_keeps_its_error_with_the_time_of_the_pause() {
+    let router = with_retrying_job().await.router();
+    confirm(&router, "/pause?scope=jobs:invoices", "").await;
+    // A wait becomes a health issue after 20 seconds of the simulated clock.
+    tokio::time::sleep(Duration::from_secs(45)).await;
+    let page = open(&router, "/overview?wait=1").await.visible();
+    let (text, _) = page.split_once("Show each worker").unwrap();
+    assert!(text.contains("before the pause at "), "{text}");
+    assert!(text.contains("Z, the most common error was: the bank is down"), "{text}");
 }

@@ -10,7 +10,7 @@ use crate::components::{badge, cell, table};
 use crate::context::RequestContext;
 use crate::pages::queues::dead_letter_count;
 use crate::params::Params;
-use crate::text::{count, format_seconds, number, short_text};
+use crate::text::{count, format_seconds, long_text, number, short_text};
 
 /// The maximum number of health issues in the row of a scope.
 const MAX_ISSUES: usize = 2;
@@ -94,9 +94,10 @@ fn scope_state(reports: &[Report], is_paused: bool) -> Markup {
     for report in reports {
         *states.entry(state(report, is_paused)).or_default() += 1;
     }
-    // An alert already explains a pause or an open circuit breaker.
-    let unexplained = reports.iter().filter(|report| !report.paused && report.breaker.is_none());
-    let issues: BTreeSet<_> = unexplained.flat_map(|report| &report.troubles).collect();
+    // An alert already explains a pause or an open circuit breaker. Other issues outlast a pause.
+    let unexplained = reports.iter().filter(|report| report.breaker.is_none());
+    let mut issues: BTreeSet<_> = unexplained.flat_map(|report| &report.troubles).collect();
+    issues.retain(|issue| !is_paused || !issue.contains("the worker is paused"));
     let modes: BTreeSet<_> =
         reports.iter().map(|report| &report.mode).filter(|mode| *mode != "enforce").collect();
     html! {
@@ -107,7 +108,7 @@ fn scope_state(reports: &[Report], is_paused: bool) -> Markup {
             small { "Messages in flight wait, unless they had started." }
         }
         @for mode in modes { small { "Duplicates run again: the mode is " (short_text(mode)) "." } }
-        @for issue in issues.into_iter().take(MAX_ISSUES) { small { (short_text(issue)) } }
+        @for issue in issues.into_iter().take(MAX_ISSUES) { small { (long_text(issue)) } }
     }
 }
 

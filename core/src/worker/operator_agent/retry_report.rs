@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::OperatorAgent;
 use super::stored_gauges::StoredGauges;
 use super::unattended::{SubscriptionWatch, UnattendedQueues};
+use crate::clock::{Timestamp, format_utc};
 use crate::flow::outcome::retries::placeholder;
 use crate::health::{IssueKind, IssueText};
 use crate::operator::queues::holders::{HOLDER_ADVICE, HolderLog};
@@ -65,7 +66,7 @@ fn is_old(seconds: Option<f64>) -> bool {
 impl OperatorAgent<'_> {
     /// This also runs without durable retries, because an earlier configuration may have stored messages.
     pub(super) async fn report_retries(&self) {
-        let _clear = scopeguard::guard((), |()| self.publish_retries(&Retries::default(), 0, None));
+        let _clear = scopeguard::guard((), |()| self.publish_retries(&Retries::default(), 0, None, None));
         let mut gauges = StoredGauges::new(self.shared);
         let mut unattended = UnattendedQueues::new(self);
         let mut share = HeldShare::default();
@@ -86,7 +87,8 @@ impl OperatorAgent<'_> {
                 }
                 let advice = self.overtake_advice(&mut search, &retries, share.is_majority).await;
                 let overdue = due_since.update(&retries.due_postponed, self.shared.flow.clock.monotonic());
-                self.publish_retries(&retries, overdue, advice);
+                let paused_at = self.paused_at(&retries).await;
+                self.publish_retries(&retries, overdue, advice, paused_at);
                 unattended.check(&all).await?;
                 subscriptions.check(self, &all, &retries).await
             };
@@ -106,7 +108,23 @@ impl OperatorAgent<'_> {
         Ok(retries)
     }
 
-    fn publish_retries(&self, retries: &Retries, overdue: usize, overtake_advice: Option<String>) {
+    /// Returns when an operator paused the scope, which dates the errors of its retries. The store has no time for them.
+    async fn paused_at(&self, retries: &Retries) -> Option<Timestamp> {
+        let flow = &self.shared.flow;
+        if retries.counts.retrying == 0 || !flow.pause.by_operator() {
+            return None;
+        }
+        let pauses = self.operator.pauses().await.ok()?;
+        pauses.iter().find(|pause| pause.scope == flow.identifier.scope).map(|pause| pause.since)
+    }
+
+    fn publish_retries(
+        &self,
+        retries: &Retries,
+        overdue: usize,
+        overtake_advice: Option<String>,
+        paused_at: Option<Timestamp>,
+    ) {
         let counts = &retries.counts;
         let advice = [
             (counts.dead_letters > 0 && is_old(counts.oldest_seconds)).then(|| HOLDER_ADVICE.to_owned()),
@@ -125,7 +143,8 @@ impl OperatorAgent<'_> {
             || advice.iter().any(Option::is_some);
         let reason = is_issue.then(|| {
             let start = format!("messages wait in the store: {counts}; `einmal queue retries` lists them");
-            let start = IssueText::from(start).then_detail(common_error(retries).unwrap_or_default());
+            let start =
+                IssueText::from(start).then_detail(common_error(retries, paused_at).unwrap_or_default());
             advice.into_iter().flatten().fold(start, |reason, advice| reason.then("; ").then(advice))
         });
         self.shared.health.issue(IssueKind::Retrying).set_degraded(reason);
@@ -150,12 +169,16 @@ impl OperatorAgent<'_> {
     }
 }
 
-/// Names the most common error, unless no message can be tried, so that the error may be long gone.
-fn common_error(Retries { counts, groups, .. }: &Retries) -> Option<String> {
-    let is_current = counts.waits_for == Reason::Handler && counts.unsubscribed < counts.total();
+/// Names the most common error, unless no message can be tried, so that the error may be long gone. An operator often
+/// pauses because of the error, so it then stays, with the time of the pause.
+fn common_error(Retries { counts, groups, .. }: &Retries, paused_at: Option<Timestamp>) -> Option<String> {
     let mut errors = groups.iter().filter_map(|group| group.error.as_deref());
-    let error = errors.find(|error| *error != placeholder::MARK).filter(|_| is_current)?;
-    Some(format!("; the most common error is: {error}"))
+    let error = errors.find(|error| *error != placeholder::MARK)?;
+    if let Some(at) = paused_at {
+        return Some(format!("; before the pause at {}, the most common error was: {error}", format_utc(at)));
+    }
+    let is_current = counts.waits_for == Reason::Handler && counts.unsubscribed < counts.total();
+    is_current.then(|| format!("; the most common error is: {error}"))
 }
 
 fn empty_key_advice(retries: &Retries) -> Option<String> {
