@@ -1,6 +1,7 @@
 //! The dead-letter filter: parses it from a query string, and renders it as a row of small labels (chips) and as a
 //! form.
 
+use einmal::__private::find_scope;
 use einmal::operator::time::{Zone, rfc3339};
 use einmal::operator::{ContentFilter, DeadLetterInfo, Filter, Group, Operator};
 use maud::{Markup, html};
@@ -28,6 +29,32 @@ const FILTER_PARAMS: [&str; 14] = [
     "record_key",
     "payload",
 ];
+
+/// The parameters that people type or paste. An ID is not among them, because a space can be part of it.
+const TYPED_PARAMS: [&str; 8] =
+    ["reason", "error", "header", "value", "since", "until", "record_key", "payload"];
+
+/// Trims what was typed into a filter's form, and replaces the scope with the one that it names. The page's links
+/// and actions then carry the exact values.
+pub(crate) async fn normalize(mut context: RequestContext) -> Result<RequestContext, Problem> {
+    for name in TYPED_PARAMS {
+        let value = context.query.get(name).unwrap_or_default().trim().to_owned();
+        context.query = context.query.with(name, value);
+    }
+    if let Some(given) = context.query.get("scope") {
+        let scope = find_scope(context.operator(), given).await?;
+        context.query = context.query.with("scope", scope);
+    }
+    Ok(context)
+}
+
+/// Returns the ID as it was given and without surrounding spaces, which may or may not be part of it.
+fn spellings(id: &str) -> Vec<String> {
+    let mut ids = vec![id.to_owned(), id.trim().to_owned()];
+    ids.retain(|id| !id.is_empty());
+    ids.dedup();
+    ids
+}
 
 /// Returns the filter parameters of `query`.
 pub(crate) fn params(query: &Params) -> Params {
@@ -80,7 +107,7 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
         reason: text("reason").map(reason_code),
         error: text("error"),
         group: text("group"),
-        ids: text("id").into_iter().collect(),
+        ids: query.get("id").map(spellings).unwrap_or_default(),
         letter: text("letter"),
         headers: text("header")
             .map(|name| (name, text("value").map(String::into_bytes)))

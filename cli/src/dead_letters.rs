@@ -99,7 +99,11 @@ pub(crate) async fn run(global: &GlobalArgs, args: &DeadLettersArgs) -> Result<E
     let filter = args.filter.filter(args.archived)?;
     let work = async |store: &mut Store| {
         check_queue(store)?;
-        let filter = scope::resolve_filter(&store.operator, filter).await?;
+        let mut filter = filter;
+        if let Some(given) = filter.scope.as_deref().and_then(einmal::Scope::stored) {
+            filter.scope =
+                Some(scope::resolve_for_listing(&store.operator, given).await?.as_str().to_owned());
+        }
         store.operator = store.operator.matching(args.filter.content());
         let is_empty = if args.list || args.payload || args.all {
             list::print(global, args, &filter, store).await? == 0

@@ -94,7 +94,7 @@ impl FilterArgs {
         }
         Ok(Filter {
             scope: self.scope.clone(),
-            reason: self.reason.clone(),
+            reason: self.reason.as_deref().map(|reason| reason.trim().to_owned()),
             error: self.error.clone(),
             group: self.group.clone(),
             ids: self.id.iter().map(|text| Ok(id(text)?.as_str().to_owned())).collect::<Result<_>>()?,

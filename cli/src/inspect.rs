@@ -120,7 +120,7 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
     let limit = args.limit.get();
     let work = async |store: &mut Store| {
         let scope = match scope {
-            Some(given) => Some(crate::scope::resolve(&store.operator, given).await?),
+            Some(given) => Some(crate::scope::resolve_for_listing(&store.operator, given).await?),
             None => None,
         };
         let query = RecordQuery { scope, state: Some(state), ..RecordQuery::default() };

@@ -117,7 +117,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: Option<&Command>) -> Resul
         dead_letters::check_queue(store)?;
         match command {
             Some(Command::List(args @ ListArgs { queue: Some(queue), .. })) => {
-                list_entries(global, store, &resolve(store, queue).await?, args).await
+                list_entries(global, store, &resolve_for_listing(store, queue).await?, args).await
             }
             Some(Command::List(_)) | None => list_queues(global, store).await,
             Some(Command::Retries { queue }) => retries::list(global, store, queue.as_deref()).await,
@@ -149,6 +149,15 @@ async fn resolve(store: &Store, name: &str) -> Result<String> {
     let Ok(scope) = einmal::Scope::new(name) else { return Ok(name.to_owned()) };
     let queues = store.operator.overview().await?.queues.into_iter().filter(|queue| queue.belongs_to(&scope));
     Ok(queues.min_by_key(|queue| queue.name != name).map_or_else(|| name.to_owned(), |queue| queue.name))
+}
+
+/// Works like [`resolve`], and also trims the name and finds a job queue without its prefix.
+async fn resolve_for_listing(store: &Store, name: &str) -> Result<String> {
+    let queue = resolve(store, name).await?;
+    if store.operator.overview().await?.queues.iter().any(|known| known.name == queue) {
+        return Ok(queue);
+    }
+    resolve(store, &einmal::__private::find_scope(&store.operator, name).await?).await
 }
 
 /// Says why no worker acts on an entry that was made due.

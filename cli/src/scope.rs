@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
+use einmal::__private::find_scope;
 use einmal::operator::{Filter, Operator, Period};
 use einmal::store::RecordQuery;
 use einmal::{DedupKey, Scope};
@@ -50,6 +51,13 @@ pub(crate) async fn resolve(operator: &Operator, given: Scope) -> Result<Scope> 
     let archived = operator.groups(&Filter { archived: true, ..Filter::default() }).await?;
     known.extend(archived.iter().filter_map(|group| Scope::stored(&group.scope)));
     Ok(if known.contains(&short) && !known.contains(&given) { short } else { given })
+}
+
+/// Works like [`resolve`], and also trims the name and finds a job queue without its prefix. Only listings use this,
+/// so that a script never changes a job queue that has the name of an idle destination.
+pub(crate) async fn resolve_for_listing(operator: &Operator, given: Scope) -> Result<Scope> {
+    let found = find_scope(operator, given.as_str()).await?;
+    Ok(Scope::stored(&found).unwrap_or(given))
 }
 
 pub(crate) async fn resolve_key(operator: &Operator, key: DedupKey) -> Result<DedupKey> {

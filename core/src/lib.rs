@@ -201,6 +201,7 @@ pub mod __private {
     pub use crate::operator::redrive::explain_redrive_wait;
     pub use crate::operator::redrive::overtaken::describe_overtaken;
     pub use crate::operator::replace::Replacement;
+    pub use crate::operator::scope_names::find_scope;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::settings::{

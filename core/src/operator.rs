@@ -57,6 +57,7 @@ mod progress;
 pub(crate) mod queues;
 pub(crate) mod redrive;
 pub(crate) mod replace;
+pub(crate) mod scope_names;
 mod scopes;
 mod search;
 mod selection;

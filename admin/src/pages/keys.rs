@@ -30,6 +30,7 @@ const STATES: [(State, &str, &str, &str); 6] = [
 ];
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
+    let context = crate::filter::normalize(context).await?;
     let wanted = context.query.get("state").unwrap_or("in_progress");
     let state = STATES.iter().find(|(_, name, ..)| *name == wanted);
     let (state, ..) = state.ok_or_else(|| Problem::invalid("There is no such state."))?;

@@ -24,11 +24,22 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 }
 
 async fn render(context: RequestContext) -> PageResult {
+    let context = crate::filter::normalize(context).await?;
     let redirect_to =
         |key: &DedupKey| Ok(Redirect::to(&Params::for_key(key).link("message")).into_response());
     let id = context.id("id")?.ok_or_else(|| Problem::invalid("Enter a message ID."))?;
+    // A space can be part of an ID, so the trimmed ID is searched only if the given one has no match.
+    let trimmed = Some(id.as_str().trim()).filter(|trimmed| !trimmed.is_empty() && *trimmed != id.as_str());
+    let trimmed_search =
+        trimmed.map(|trimmed| context.query.only(&["scope"]).with("id", trimmed).link("search"));
     if let Some(scope) = context.scope()? {
-        return redirect_to(&DedupKey::new(scope, id));
+        let key = DedupKey::new(scope, id);
+        if let Some(link) = &trimmed_search
+            && context.operator().key(&key).await?.is_none()
+        {
+            return Ok(Redirect::to(link).into_response());
+        }
+        return redirect_to(&key);
     }
     // Both searches share one time limit, so that the page responds within a second.
     let began = context.operator().now();
@@ -55,6 +66,9 @@ async fn render(context: RequestContext) -> PageResult {
     matches.extend(found.iter().map(|dead_letter| dead_letter.key.as_ref()));
     matches.extend(waiting.iter().map(|(key, _)| Some(key)));
     let has_next_page = next_page_link.is_some();
+    if let Some(link) = trimmed_search.filter(|_| matches.is_empty()) {
+        return Ok(Redirect::to(&link).into_response());
+    }
     let is_only_match = matches.len() == 1 && !has_next_page;
     if is_only_match && let Some(key) = matches.first().copied().flatten() {
         return redirect_to(key);
@@ -64,7 +78,7 @@ async fn render(context: RequestContext) -> PageResult {
     let if_empty = if !waiting.is_empty() {
         "No record has this ID yet."
     } else if found.is_empty() {
-        explain_no_match(&context, has_next_page, !unread_queues.is_empty())
+        explain_no_match(has_next_page, !unread_queues.is_empty())
     } else if has_next_page {
         "Other scopes may have this ID too."
     } else {
@@ -98,13 +112,11 @@ async fn render(context: RequestContext) -> PageResult {
 }
 
 /// Says why nothing was found. An incomplete search comes first, because the message may then still exist.
-fn explain_no_match(context: &RequestContext, has_next_page: bool, has_unread_queues: bool) -> &'static str {
+const fn explain_no_match(has_next_page: bool, has_unread_queues: bool) -> &'static str {
     if has_next_page {
         "No match so far. Keep searching in rarely used scopes, or enter a scope."
     } else if has_unread_queues {
         "No match so far. Some queues are too long to search here, and `einmal get --all-scopes` reads all of them."
-    } else if context.query.get("id").is_some_and(|id| id.trim() != id) {
-        "No message has this ID. Note that it begins or ends with a space."
     } else {
         "No message has this ID. It never arrived, or its retention has expired."
     }

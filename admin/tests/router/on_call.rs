@@ -6,7 +6,7 @@ use einmal::jobs::{Job, Jobs};
 use einmal::{Backoff, Context, Failure, Policy};
 use einmal_services::wait::until_async;
 
-use crate::fixture::{Fixture, confirm, open};
+use crate::fixture::{Fixture, confirm, get, open, send};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,4 +84,29 @@ async fn paused_scope_keeps_its_error_with_the_time_of_the_pause() {
     let (text, _) = page.split_once("Show each worker").unwrap();
     assert!(text.contains("before the pause at "), "{text}");
     assert!(text.contains("Z, the most common error was: the bank is down"), "{text}");
+}
+
+#[tokio::test]
+async fn filters_are_trimmed_and_find_a_job_queue_by_its_own_name() {
+    let fixture = with_job(Job::new("later", "").after(DAY)).await;
+    fixture.add_dead_letter("job", "rejected", &[("einmal-scope", "jobs:invoices")]).await;
+    fixture.complete("spaced ").await;
+    let router = fixture.router();
+    for query in ["scope=invoices", "scope=invoices+", "scope=+jobs:invoices", "reason=rejected+", "id=job+"]
+    {
+        let page = open(&router, &format!("/letters?{query}")).await;
+        assert!(page.text.contains(r#"id="total">1<"#), "{query}");
+    }
+    for (query, location) in [
+        ("id=done+", "search?id=done"),
+        ("id=spaced+", "message?scope=orders&id=spaced+"),
+        ("id=later&scope=invoices+", "message?scope=jobs%3Ainvoices&id=later"),
+    ] {
+        assert_eq!(send(&router, get(&format!("/search?{query}")), "").await.header("location"), location);
+    }
+
+    // A scope that has the name itself takes precedence.
+    fixture.add_dead_letter("own", "parked", &[("einmal-scope", "invoices")]).await;
+    let page = open(&router, "/letters?scope=invoices").await;
+    assert!(page.text.contains("letter=own") && !page.text.contains("letter=job"), "{}", page.text);
 }

@@ -18,7 +18,7 @@ const MAX_GROUPS: usize = 50;
 
 pub(super) async fn list(global: &GlobalArgs, store: &Store, queue: Option<&str>) -> Result<Exit> {
     let queues = match queue {
-        Some(queue) => vec![resolve(store, queue).await?],
+        Some(queue) => vec![super::resolve_for_listing(store, queue).await?],
         None => store.operator.overview().await?.queues.into_iter().map(|queue| queue.name).collect(),
     };
     let mut all = Vec::new();

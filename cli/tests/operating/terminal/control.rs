@@ -82,7 +82,8 @@ fn queue_entries_are_listed_cancelled_and_run_early() {
         entries.as_array().unwrap().iter().map(|entry| entry["id"].clone()).collect::<Vec<_>>()
     };
     assert_contains(&worker.expect_exit(0, "queue"), &["jobs:mail  3"]);
-    assert_contains(&worker.expect_exit(0, "queue list mail"), &["have entries: jobs:mail"]);
+    assert_contains(&worker.expect_exit(0, "queue list mails"), &["have entries: jobs:mail"]);
+    assert_contains(&worker.expect_exit(0, "queue list mail"), &["m-1", "scheduled"]);
     assert_contains(
         &worker.expect_exit(0, "queue list jobs:mail --limit 2"),
         &["scheduled", "DUE", "first 2"],

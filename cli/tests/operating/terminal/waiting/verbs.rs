@@ -327,6 +327,7 @@ fn delayed_job_from_the_outbox_is_not_failed_and_can_be_cancelled() {
         let printed = site.expect_exit(1, &format!("{verb} jobs:invoices later --yes"));
         assert_contains(&printed, &["Nothing was changed", "scheduled for later", "cancel it instead"]);
     }
+    assert_contains(&site.expect_exit(0, "queue list invoices"), &["later", "scheduled"]);
     site.expect_exit(0, "queue cancel jobs:invoices later --yes");
     assert_contains(&site.expect_exit(0, "get jobs:invoices later"), &["cancelled", "remembered until"]);
     for line in ["get jobs:invoices later", "list failed"] {
