@@ -73,3 +73,8 @@ if (pickAll) {
     for (const box of pickAll.form.querySelectorAll("[name=pick]")) box.checked = pickAll.checked;
   });
 }
+
+// A payload is the response to a POST and is never cached, so returning to it would show a browser error. The history
+// gets the page without the payload instead.
+const hidePayload = document.getElementById("hide-payload");
+if (hidePayload) history.replaceState(null, "", hidePayload.href + location.hash);

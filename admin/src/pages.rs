@@ -6,6 +6,7 @@ pub(crate) mod dead_letter;
 pub(crate) mod dead_letters;
 pub(crate) mod keys;
 pub(crate) mod message;
+pub(crate) mod not_found;
 pub(crate) mod overview;
 pub(crate) mod queue;
 pub(crate) mod queues;

@@ -8,7 +8,7 @@ use axum::extract::OriginalUri;
 use axum::http::header::CONTENT_TYPE;
 use axum::middleware::from_fn_with_state;
 use axum::response::Redirect;
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodRouter, any, get, post};
 use einmal::operator::RetryAction;
 
 use crate::actions::{dead_letters, decide, pause, queue_entry, retry_group, stop_redrive};
@@ -51,6 +51,9 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/style.css", asset("text/css; charset=utf-8", STYLESHEET))
         .route("/live.js", asset("text/javascript; charset=utf-8", include_str!("../assets/live.js")))
         .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
+        // A fallback would miss the layer below, and can conflict with that of the application's router.
+        .route("/{*path}", any(pages::not_found::unknown_path))
+        .method_not_allowed_fallback(pages::not_found::wrong_method)
         .route_layer(from_fn_with_state(site.clone(), middleware::check_origin))
         .with_state(site)
 }

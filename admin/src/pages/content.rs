@@ -98,7 +98,12 @@ pub(super) fn full(delivery: &Delivery, view: Option<&str>, params: &Params) -> 
     let rows = headers.iter().take(MAX_HEADERS).map(|(name, value)| {
         [short_text(&**name), value.as_ref().map_or_else(|| html! { span.quiet { "no value" } }, long_text)]
     });
+    let back = match params.get("entry") {
+        Some(_) => params.only(&["queue"]).link("queue"),
+        None => params.link("letter"),
+    };
     html! {
+        p { a #hide-payload href=(back) { "Hide the values and the payload" } }
         (table(["Header", "Value"], rows, "The message has no headers."))
         @if headers.len() > MAX_HEADERS { p.quiet { "Showing only the first of " (count(headers.len() as u64, "header")) "." } }
         @if let Some(key) = delivery.key() { h3 { "Record key" } p.id { (long_text(key)) } }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use axum::Router;
 use einmal::jobs::{Job, Jobs};
 use einmal::{Backoff, Context, Failure, Policy};
 use einmal_services::wait::until_async;
@@ -109,4 +110,19 @@ async fn filters_are_trimmed_and_find_a_job_queue_by_its_own_name() {
     fixture.add_dead_letter("own", "parked", &[("einmal-scope", "invoices")]).await;
     let page = open(&router, "/letters?scope=invoices").await;
     assert!(page.text.contains("letter=own") && !page.text.contains("letter=job"), "{}", page.text);
+}
+
+#[tokio::test]
+async fn unknown_path_and_wrong_method_lead_back_to_the_overview() {
+    let admin = Fixture::new().await.router();
+    for router in [Router::new().nest_service("/admin", admin.clone()), Router::new().nest("/admin", admin)] {
+        for (path, status) in
+            [("/admin/not-found", 404), ("/admin/look?letter=a", 405), ("/admin/logout", 405)]
+        {
+            let page = send(&router, get(path), "").await;
+            assert_eq!((page.status, page.header("x-frame-options")), (status, "DENY"), "{path}");
+            assert!(page.text.contains(r#"href="overview">Back to the overview"#), "{path}");
+        }
+        assert_eq!(send(&router, get("/admin/a/b/c"), "").await.header("location"), "../../not-found");
+    }
 }

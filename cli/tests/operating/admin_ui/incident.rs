@@ -77,6 +77,10 @@ async fn incident_is_resolved_by_redriving_only_the_fixed_cause() {
     browser.click("#look").await;
     browser.wait_for_element("pre").await;
     browser.check_layout("payload").await;
+    browser.click("nav [href=audit]").await;
+    browser.wait_for_text("h1", "Audit log").await;
+    browser.evaluate("setTimeout(() => history.back())").await;
+    browser.wait_for_element("#look").await;
 
     // Pause. The refreshes keep the chosen period, and leave the list of workers open.
     browser.click("nav [href=overview]").await;
