@@ -33,6 +33,13 @@ const CHROMIUM_FLAGS: [&str; 11] = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ];
 
+/// Lists the buttons that extend beyond their card. A card scrolls, so they don't make the page wider.
+const CLIPPED_BUTTONS: &str = "[...document.querySelectorAll('button, .button')]
+    .filter((button) => button.checkVisibility())
+    .filter((button) => button.getBoundingClientRect().right
+        > (button.closest('.card') ?? document.body).getBoundingClientRect().right)
+    .map((button) => button.textContent)";
+
 pub(crate) struct Browser {
     client: Client,
     _driver: Driver,
@@ -168,6 +175,10 @@ impl Browser {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         let saves = std::env::var_os("EINMAL_TEST_SCREENSHOTS").is_some();
         std::fs::create_dir_all(&folder).unwrap();
+        for width in [320, 375] {
+            self.screen(width, 600).await;
+            assert_eq!(self.evaluate(CLIPPED_BUTTONS).await, json!([]), "{name} at {width} pixels");
+        }
         for (screen, width) in [("phone", 390), ("desktop", 1280)] {
             self.screen(width, 600).await;
             let size = self
