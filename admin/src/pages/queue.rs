@@ -11,7 +11,7 @@ use crate::components::{badge, cell, message_link, table};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
 use crate::problem::Problem;
-use crate::text::{number, relative_time, short_text};
+use crate::text::{format_duration, number, relative_time, short_text};
 
 const PAGE_SIZE: usize = 50;
 
@@ -89,9 +89,12 @@ pub(crate) fn id(queue: &str, entry: &QueueEntry) -> Markup {
 }
 
 pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
-    let (tone, due_at) = match entry.state {
-        EntryState::Waiting => ("", entry.since),
-        EntryState::Scheduled => ("", entry.due_at),
+    let (tone, time) = match entry.state {
+        // A retry has been due for a shorter time than it has waited.
+        EntryState::Waiting => {
+            ("", entry.since.map(|since| html! { "for " (format_duration(now.since(since))) }))
+        }
+        EntryState::Scheduled => ("", entry.due_at.map(|at| html! { "due " (relative_time(at, now)) })),
         EntryState::Running => ("busy", None),
     };
     html! {
@@ -99,7 +102,7 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
         @if entry.cancel_requested { " " (badge("warn", "asked to stop")) }
         @if entry.dead_letter_pending { " " (badge("warn", "dead letter pending")) }
         @if let Some(first) = &entry.held_by { " " span.quiet { "held by " (short_text(first)) } }
-        @else if let Some(at) = due_at { " " span.quiet { "due " (relative_time(at, now)) } }
+        @else if let Some(time) = time { " " span.quiet { (time) } }
     }
 }
 

@@ -126,3 +126,13 @@ async fn unknown_path_and_wrong_method_lead_back_to_the_overview() {
         assert_eq!(send(&router, get("/admin/a/b/c"), "").await.header("location"), "../../not-found");
     }
 }
+
+#[tokio::test]
+async fn waiting_job_is_not_called_overdue_and_has_no_expiry_when_forced() {
+    let router = with_job(Job::new("now", "")).await.router();
+    let text = open(&router, "/queue?queue=jobs:invoices").await.visible();
+    assert!(text.contains("waiting for ") && !text.contains(" ago"), "{text}");
+    assert_eq!(confirm(&router, "/decide?scope=jobs:invoices&id=now&action=force", "").await.status, 303);
+    let text = open(&router, "/message?scope=jobs:invoices&id=now").await.visible();
+    assert!(!text.contains("Record expires"), "{text}");
+}

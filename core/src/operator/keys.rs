@@ -109,6 +109,8 @@ impl Key {
             Phase::Failed(failed) => (Some(failed.at), None),
             _ => (None, None),
         };
+        // A forced message that waits in the store has the longest retention, which stands for "until its outcome".
+        let is_forced_to_wait = ended_at.is_none() && record.expires_at.since(now) > MAX_FORCE / 2;
         Self {
             key,
             state: State::of(record, now),
@@ -123,7 +125,7 @@ impl Key {
             generation: record.generation.to_string(),
             first_at: record.first_at,
             ended_at,
-            expires_at: (!record.is_accepted()).then_some(record.expires_at),
+            expires_at: (!record.is_accepted() && !is_forced_to_wait).then_some(record.expires_at),
         }
     }
 }
