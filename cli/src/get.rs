@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 
 use anyhow::Result;
-use einmal::__private::{WaitingMessages, entry_of, find_waiting, is_cancelled, reveal_entry};
+use einmal::__private::{WaitingMessages, entry_of, find_waiting, group_actions, is_cancelled, reveal_entry};
 use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive, QueueEntry, StepInfo, error_heading};
 use einmal::store::{RecordQuery, State};
 use einmal::{DedupKey, Delivery, MessageId, Scope, Timestamp};
@@ -377,6 +377,11 @@ async fn print(
     if !history.audit.is_empty() {
         outln!("\nAudit log");
         audit_table(&history.audit).print()?;
+    }
+    let group_actions = group_actions(operator, dedup_key, history).await?;
+    if !group_actions.is_empty() {
+        outln!("\nActions on groups that may have included this message");
+        audit_table(&group_actions).print()?;
     }
     let command = redrive::suggest_command(dedup_key, history);
     // An HTTP request has no dead letter, and waits for the operator all the same.

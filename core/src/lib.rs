@@ -184,6 +184,7 @@ pub mod __private {
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
     pub use crate::message::payload::form::{form_field, read_form};
     pub use crate::message::route::{route_of, with_route};
+    pub use crate::operator::audit::groups::group_actions;
     pub use crate::operator::doubts::{complete_step, remove_old_doubts};
     pub use crate::operator::endpoints::{
         endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,

@@ -34,7 +34,7 @@
 //
 // These modules keep their own state in the store: in its system tables, and as the keys that `markers` describes.
 mod archive;
-mod audit;
+pub(crate) mod audit;
 mod collect;
 mod content;
 mod dead_letters;

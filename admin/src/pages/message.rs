@@ -1,8 +1,8 @@
 //! The page for a single message: its state, its steps, its error, its dead letters and its audit entries.
 
-use einmal::__private::{WaitingMessages, entry_of, find_waiting, is_cancelled};
+use einmal::__private::{WaitingMessages, entry_of, find_waiting, group_actions, is_cancelled};
 use einmal::Timestamp;
-use einmal::operator::{Key, StepInfo, StoredMessage, error_heading};
+use einmal::operator::{Key, PastRedrive, StepInfo, StoredMessage, error_heading};
 use einmal::store::State;
 use maud::{Markup, html};
 
@@ -28,6 +28,8 @@ async fn render(context: RequestContext) -> PageResult {
         None => find_waiting(operator, Some(key.scope()), key.id(), false).await?,
     };
     let history = waiting.history(operator, &key).await?;
+    let group_actions = group_actions(operator, &key, &history).await?;
+    let redrives = operator.past_redrives(&key).await?;
     let now = operator.now();
     let params = Params::for_key(&key);
     // The buttons act on the dead letter that a redrive would run, or else on the newest one.
@@ -85,6 +87,13 @@ async fn render(context: RequestContext) -> PageResult {
             (audit::list(history.audit.get(..MAX_AUDIT_ENTRIES).unwrap_or(&history.audit), now))
             @if history.audit.len() > MAX_AUDIT_ENTRIES { p.buttons { a.button href=(params.link("audit")) { "View all" } } }
         }
+        @if !group_actions.is_empty() {
+            section.card #group-actions {
+                h2 { "Actions on groups that may have included this message" }
+                (audit::list(&group_actions, now))
+            }
+        }
+        (redrives_card(&redrives, now))
         @if context.can_operate() && !is_outgoing { (decide::card(&key, history.key.as_ref())) }
     };
     Ok(context.page("Message", "keys", &body))
@@ -107,6 +116,26 @@ fn stored_card(context: &RequestContext, stored: &StoredMessage) -> Markup {
                     (content::reveal_button(context, &list.clone().with("entry", &entry.handle)))
                 }
                 None => p.quiet { "The queue is too long to search here. " code { "einmal get --all-scopes" } " reads all of it." },
+            }
+        }
+    }
+}
+
+/// Lists the redrives that ran the message, alone or with others. They outlast its dead letter.
+fn redrives_card(redrives: &[PastRedrive], now: Timestamp) -> Markup {
+    let row = |redrive: &PastRedrive| {
+        [
+            relative_time_and_date(redrive.at, now),
+            short_text(&redrive.actor.who),
+            long_text(&*error_heading(&redrive.cause)),
+            long_text(&redrive.actor.why),
+        ]
+    };
+    html! {
+        @if !redrives.is_empty() {
+            section.card #past-redrives {
+                h2 { "Redrives of this message" }
+                (table(["When", "Who", "Earlier error", "Why"], redrives.iter().rev().map(row), ""))
             }
         }
     }

@@ -68,6 +68,8 @@ async fn highlighted_button_runs_a_failed_message_once_after_any_other_action() 
         click("button primary").await;
         let page = wait_for_state(&router, "completed").await;
         assert!(!page.text.contains("button primary"), "{detour:?}");
+        let is_listed = async || open(&router, PAGE).await.text.contains("Redrives of this message");
+        einmal_services::wait::until_async("the redrive's log", Duration::from_secs(60), is_listed).await;
         assert_eq!(runs.load(Ordering::SeqCst), 3, "{detour:?}");
     };
     tokio::join!(

@@ -136,3 +136,24 @@ async fn waiting_job_is_not_called_overdue_and_has_no_expiry_when_forced() {
     let text = open(&router, "/message?scope=jobs:invoices&id=now").await.visible();
     assert!(!text.contains("Record expires"), "{text}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn message_shows_the_actions_on_its_group() {
+    let fixture = with_retrying_job().await;
+    for (id, reason) in [("a", "attempts"), ("b", "attempts"), ("other", "rejected")] {
+        fixture.add_dead_letter(id, reason, &[]).await;
+    }
+    let router = fixture.router();
+    confirm(&router, "/move?action=archive&reason=attempts", "").await;
+    let group = fixture.operator.retries("jobs:invoices").await.unwrap().groups.remove(0).id;
+    confirm(&router, &format!("/retry-group?queue=jobs:invoices&group={group}"), "").await;
+    for (query, is_archived, is_retried) in [
+        ("scope=orders&id=b", true, false),
+        ("scope=orders&id=other", false, false),
+        ("scope=jobs:invoices&id=stuck", false, true),
+    ] {
+        let text = open(&router, &format!("/message?{query}")).await.visible();
+        assert_eq!(text.contains("2 dead letters with"), is_archived, "{text}");
+        assert_eq!(text.contains(&format!("the group {group}")), is_retried, "{text}");
+    }
+}

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::audit::groups::Covered;
 use super::{Actor, DeadLetterInfo, Operator, Result, Selection, Task, join_calls};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
@@ -106,7 +107,10 @@ impl Operator {
         }
         let what = selection.description();
         let key = selection.key.as_ref();
-        if selection.is_empty() { Ok(()) } else { self.record(actor, action, what, key).await }
+        if !selection.is_empty() {
+            self.append_audit_covering(actor, action, what, key, Covered::from_selection(selection)).await?;
+        }
+        Ok(())
     }
 
     /// Moves the selected dead letters, and returns how many it moved. `destination` returns the new queue and body

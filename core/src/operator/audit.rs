@@ -1,9 +1,12 @@
 //! The audit log, which records who did what, when and why. An action is logged before it is carried out.
 
+pub(crate) mod groups;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use self::groups::Covered;
 use super::erase::Redaction;
 use super::{Operator, Result};
 use crate::clock::Timestamp;
@@ -25,6 +28,9 @@ struct AuditRow {
     /// The number that a redacted entry had at first, which preserves its position.
     #[serde(skip_serializing_if = "Option::is_none")]
     replaces: Option<u64>,
+    /// Present if the action concerned several messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    covered: Option<Covered>,
 }
 
 /// Returns "1 dead letter", "2 dead letters" and so on.
@@ -105,6 +111,18 @@ impl Operator {
         what: String,
         key: Option<&DedupKey>,
     ) -> Result<(), StoreError> {
+        self.append_audit_covering(actor, action, what, key, None).await
+    }
+
+    /// Also stores which messages the action `covered`, so that their histories can show it.
+    pub(super) async fn append_audit_covering(
+        &self,
+        actor: &Actor,
+        action: &str,
+        what: String,
+        key: Option<&DedupKey>,
+        covered: Option<Covered>,
+    ) -> Result<(), StoreError> {
         let Actor { who, why } = actor;
         let shown = key.map(tracing::field::display);
         tracing::info!(?who, ?why, action, ?what, key = shown, "operator action");
@@ -113,7 +131,7 @@ impl Operator {
             let action = action.to_owned();
             let key = key.cloned();
             let entry = AuditEntry { at: self.now(), actor, action, what, key };
-            AUDIT_LOG.append(&self.store, &AuditRow { entry, replaces: None }).await?;
+            AUDIT_LOG.append(&self.store, &AuditRow { entry, replaces: None, covered }).await?;
             self.store.trim(AUDIT_LOG.queue(), MAX_ENTRIES).await?;
         }
         Ok(())
@@ -143,14 +161,18 @@ impl Operator {
 
     pub(super) async fn redact_audit(&self, redaction: &mut Redaction<'_>) -> Result<(), StoreError> {
         for Row { number, value, .. } in AUDIT_LOG.read(&self.store).await? {
-            let Some(AuditRow { mut entry, replaces }) = value else { continue };
+            let Some(AuditRow { mut entry, replaces, covered }) = value else { continue };
             let is_about_erased = entry.key.as_ref().is_some_and(|key| redaction.covers(key));
             let is_changed = redaction.description(&mut entry.what, is_about_erased)
                 | redaction.actor(&mut entry.actor)
                 | entry.key.take_if(|key| redaction.is_in_key(key)).is_some();
             if is_changed && redaction.count_log_entry() {
                 AUDIT_LOG
-                    .replace(&self.store, number, &AuditRow { entry, replaces: replaces.or(Some(number)) })
+                    .replace(
+                        &self.store,
+                        number,
+                        &AuditRow { entry, replaces: replaces.or(Some(number)), covered },
+                    )
                     .await?;
             }
         }

@@ -7,6 +7,7 @@ use super::{ChangedRetries, MAX_PAGE_SIZE, StoredEntry, user_queue};
 use crate::claim::{Failing, Phase, Record, SettleAnswer, Stage, Transition};
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::id::DedupKey;
+use crate::operator::audit::groups::Covered;
 use crate::operator::{Actor, Operator, Result, join_calls};
 use crate::outcome::FailReason;
 use crate::policy::Policy;
@@ -30,7 +31,8 @@ pub async fn dead_letter_stranded(operator: &Operator, name: &str, actor: &Actor
         let problem = "still has a worker; stop that worker, or let it dead-letter the retrying messages";
         return Err(InvalidSetting::new("queue", problem).into());
     }
-    operator.record(actor, "dead-letter", format!("all messages in the queue {name:?}"), None).await?;
+    let what = format!("all messages in the queue {name:?}");
+    operator.append_audit_covering(actor, "dead-letter", what, None, Some(Covered::from_queue(name))).await?;
     let reason = FailReason::by_operator(&actor.who, "its consumer had no worker");
     let mut result = ChangedRetries::default();
     let mut cursor = None;

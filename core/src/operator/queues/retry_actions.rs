@@ -10,6 +10,7 @@ use super::blocked::BlockedScan;
 use super::{EntryChange, EntryState, Inspected, Kind, PLACEHOLDER, StoredEntry, user_queue};
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
+use crate::operator::audit::groups::Covered;
 use crate::operator::{Actor, Decided, Operator, Result, join_calls};
 use crate::outcome::FailReason;
 use crate::queue_format::entry_id;
@@ -86,8 +87,9 @@ impl Operator {
                     (Some(_), _) => "the postponed messages".to_owned(),
                     (None, _) => "all retrying messages".to_owned(),
                 };
-                self.record(actor, action.name(), format!("{which} in the queue {:?}", queue.as_str()), None)
-                    .await?;
+                let what = format!("{which} in the queue {:?}", queue.as_str());
+                let covered = Covered::from_queue(queue.as_str());
+                self.append_audit_covering(actor, action.name(), what, None, Some(covered)).await?;
             }
             let decided =
                 join_calls(page.iter().map(|stored| self.prepare(&queue, stored, action, actor)).collect())
