@@ -184,6 +184,7 @@ pub mod __private {
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
     pub use crate::message::payload::form::{form_field, read_form};
     pub use crate::message::route::{route_of, with_route};
+    pub use crate::operator::audit::groups::group_actions;
     pub use crate::operator::doubts::{complete_step, remove_old_doubts};
     pub use crate::operator::endpoints::{
         endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,
@@ -203,6 +204,7 @@ pub mod __private {
     pub use crate::operator::redrive::explain_redrive_wait;
     pub use crate::operator::redrive::overtaken::describe_overtaken;
     pub use crate::operator::replace::Replacement;
+    pub use crate::operator::scope_names::find_scope;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::settings::{

@@ -34,7 +34,7 @@
 //
 // These modules keep their own state in the store: in its system tables, and as the keys that `markers` describes.
 mod archive;
-mod audit;
+pub(crate) mod audit;
 mod collect;
 mod content;
 mod dead_letters;
@@ -58,6 +58,7 @@ mod progress;
 pub(crate) mod queues;
 pub(crate) mod redrive;
 pub(crate) mod replace;
+pub(crate) mod scope_names;
 mod scopes;
 mod search;
 mod selection;

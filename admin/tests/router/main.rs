@@ -8,6 +8,7 @@ mod dead_letters;
 mod fixture;
 mod interruptions;
 mod message;
+mod on_call;
 mod overview;
 mod pages;
 mod payloads;
