@@ -48,12 +48,15 @@ pub(crate) async fn normalize(mut context: RequestContext) -> Result<RequestCont
     Ok(context)
 }
 
-/// Returns the ID as it was given and without surrounding spaces, which may or may not be part of it.
-fn spellings(id: &str) -> Vec<String> {
-    let mut ids = vec![id.to_owned(), id.trim().to_owned()];
-    ids.retain(|id| !id.is_empty());
-    ids.dedup();
-    ids
+/// Trims the filter's ID, unless a dead letter has it with its spaces.
+pub(crate) async fn trim_id(mut context: RequestContext) -> Result<RequestContext, Problem> {
+    let Some(given) = context.query.get("id").filter(|id| id.trim() != *id).map(str::to_owned) else {
+        return Ok(context);
+    };
+    if context.operator().dead_letters(&read(&context)?, 1).await?.is_empty() {
+        context.query = context.query.with("id", given.trim());
+    }
+    Ok(context)
 }
 
 /// Returns the filter parameters of `query`.
@@ -107,7 +110,7 @@ pub(crate) fn read(context: &RequestContext) -> Result<Filter, Problem> {
         reason: text("reason").map(reason_code),
         error: text("error"),
         group: text("group"),
-        ids: query.get("id").map(spellings).unwrap_or_default(),
+        ids: text("id").into_iter().collect(),
         letter: text("letter"),
         headers: text("header")
             .map(|name| (name, text("value").map(String::into_bytes)))

@@ -27,7 +27,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 }
 
 async fn render(context: RequestContext) -> PageResult {
-    let context = filter::normalize(context).await?;
+    let context = filter::trim_id(filter::normalize(context).await?).await?;
     let filter = filter::read(&context)?;
     let params = filter::params(&context.query);
     let pager = Pager::read(&context.query, "page", PAGE_SIZE)?;

@@ -7,14 +7,18 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::any_address::connect_to_any;
 use crate::clock::Clock;
 
 const MAX_FAILED: usize = 256;
+/// After this time an address has its old position again, because the next one may respond only to refuse.
+const FORGET_AFTER: Duration = Duration::from_secs(300);
 
 /// The addresses at which a handshake has failed, with the latest last. All clients of the process share the list, so
 /// that only the first waits for its timeout. It decides only the order of addresses, and excludes none.
-static FAILED: Mutex<VecDeque<SocketAddr>> = Mutex::new(VecDeque::new());
+static FAILED: Mutex<VecDeque<(SocketAddr, Instant)>> = Mutex::new(VecDeque::new());
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -65,8 +69,9 @@ impl Dialer {
 
     fn arrange(&self, addresses: &mut Vec<SocketAddr>) {
         addresses.retain(|address| !self.excluded.contains(address));
-        let failed = lock(&FAILED);
-        addresses.sort_by_key(|address| failed.iter().position(|other| other == address));
+        let mut failed = lock(&FAILED);
+        failed.retain(|(_, failed_at)| failed_at.elapsed() < FORGET_AFTER);
+        addresses.sort_by_key(|address| failed.iter().position(|(other, _)| other == address));
     }
 
     fn accepted(&self) -> Option<Accepted> {
@@ -102,11 +107,11 @@ impl Drop for Handshake<'_> {
         }
         let Some(Accepted { address, .. }) = self.dialer.accepted() else { return };
         let mut failed = lock(&FAILED);
-        failed.retain(|other| *other != address);
+        failed.retain(|(other, _)| *other != address);
         if failed.len() >= MAX_FAILED {
             failed.pop_front();
         }
-        failed.push_back(address);
+        failed.push_back((address, Instant::now()));
     }
 }
 

@@ -103,7 +103,7 @@ pub(super) fn last_redrive(redrives: &[Redrive], now: Timestamp) -> Markup {
     };
     let (tone, result, shown_for) = match state {
         RedriveState::Halted => ("bad", "halted, because too many messages failed again", FAILURE_SHOWN_FOR),
-        RedriveState::Done if counts.failed == 0 && counts.refused == 0 && counts.gone == 0 => {
+        RedriveState::Done if [counts.failed, counts.refused, counts.gone, counts.under_way] == [0; 4] => {
             ("good", "finished", SUCCESS_SHOWN_FOR)
         }
         RedriveState::Done => ("warn", "finished", FAILURE_SHOWN_FOR),
@@ -116,6 +116,7 @@ pub(super) fn last_redrive(redrives: &[Redrive], now: Timestamp) -> Markup {
                     strong { "The last redrive " (result) "." } " "
                     (number(counts.done.saturating_add(counts.answered))) " of " (count(*total as u64, "message"))
                     " completed, and " (number(counts.failed)) " failed again. "
+                    @if counts.under_way > 0 { (number(counts.under_way)) " had no outcome yet. " }
                     @if counts.gone > 0 { (number(counts.gone)) " had already been redriven, archived or deleted. " }
                     a href="#finished" { "Details" }
                 }

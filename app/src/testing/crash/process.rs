@@ -104,7 +104,7 @@ impl Process {
             dead_letter.reason.detail().into_iter().chain(dead_letter.last_error.as_deref()).collect();
         causes.dedup();
         match dead_letter.reason.code() {
-            "parked" => Ok(End::Parked(causes.join(": "))),
+            "parked" | "too_old" => Ok(End::Parked(causes.join(": "))),
             code => Err(format!("the message was dead-lettered ({code}): {}", causes.join(": "))),
         }
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::search::FoundId;
 use super::source::extract_id;
-use super::{IdSource, Identify, NoId, decoded, normalize};
+use super::{Identify, NoId, decoded, normalize};
 use crate::message::delivery::Delivery;
 use crate::message::payload::surrogates::{REPLACEMENT, repaired_with};
 
@@ -35,12 +35,9 @@ impl Identify {
             if self.normalized { normalize::normalize_headers(original) } else { original.clone() };
         let delivery = normalize::unwrapped(&delivery.with_payload(payload.or_else(|| json.cloned())));
         for source in self.sources.iter().chain(&self.fallback) {
-            // A function is called only once. The search may pass it only if it is known to have found nothing.
+            // A function is called only once. The surrogate may have hidden its ID, which a later source must not replace.
             if source.is_function() {
-                if self.strict_json || matches!(source, IdSource::Decoded(..)) {
-                    return None;
-                }
-                continue;
+                return None;
             }
             let (result, is_of_event) = match original.event().filter(|_| source.reads_json()) {
                 Some(event) => {

@@ -320,7 +320,7 @@ impl Execution<'_> {
     /// and become new dead letters if they fail.
     fn free_snoozed_slots(&mut self) {
         let has_more = !self.progress.is_halted && (self.progress.next as usize) < self.numbers.len();
-        if has_more && self.progress.open.len() >= MAX_IN_FLIGHT {
+        if has_more && self.progress.open.len() >= MAX_IN_FLIGHT && self.progress.may_close_snoozing() {
             for index in Snoozed::new(&self.runs, self.in_order).into_dispensable() {
                 self.runs.remove(&index);
                 self.progress.close(index);

@@ -87,6 +87,14 @@ impl Progress {
         (max.saturating_sub(self.open.len()), rate.min(options.rate))
     }
 
+    /// Returns whether enough runs have succeeded to stop waiting for more of those that snooze. An unavailable
+    /// dependency looks the same, and the failure limit can't apply to runs that are no longer open.
+    pub(super) fn may_close_snoozing(&self) -> bool {
+        let (.., ramp_rate) = self.step();
+        let closed = (self.counts(0).under_way as usize).saturating_sub(self.open.len());
+        ramp_rate.is_none() && closed < MAX_IN_FLIGHT.max(self.done as usize)
+    }
+
     /// Stops waiting for the open dead letter `index`, and marks it for removal.
     pub(super) fn close(&mut self, index: u32) {
         self.open.retain(|open| *open != index);

@@ -59,6 +59,8 @@ impl FullPool {
             issue.clear();
         }
         match self.broken_pool.check(shared, now) {
+            // The store can still accept webhooks, and some senders never repeat one that finds no ready server.
+            Some(reason) if shared.flow.queue.as_str().starts_with("webhook:") => issue.degrade(reason),
             Some(reason) => issue.fail_readiness(reason),
             None => issue.set_degraded(self.reason(&shared.flow, now)),
         }

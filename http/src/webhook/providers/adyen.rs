@@ -54,7 +54,10 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
         return Err(Refused::Header("hmacsignature"));
     }
     for event in &mut events {
-        let element: Value = einmal::json::read(&event.payload).map_err(|_| Refused::Signature)?;
+        // Half an emoji in an unsigned field must not hide the signature.
+        let repaired = einmal::json::repaired(&event.payload);
+        let element: Value = einmal::json::read(repaired.as_deref().unwrap_or(&event.payload))
+            .map_err(|_| Refused::Signature)?;
         let field = |pointer: &str| match element.pointer(&format!("/NotificationRequestItem{pointer}")) {
             Some(Value::String(text)) => text.clone(),
             None | Some(Value::Null) => String::new(),

@@ -59,6 +59,7 @@ fn events(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
 
 fn id(event: &Webhook<'_>) -> Option<String> {
     let event = event.json()?;
-    let text = |name: &str| event.get(name)?.as_str();
+    let text =
+        |name: &str| event.get(name)?.as_str().filter(|text| !super::repaired_json::may_be_repaired(text));
     ids::qualified(text("source").or_else(|| text("topic")).unwrap_or_default(), text("id")?)
 }

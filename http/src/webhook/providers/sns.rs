@@ -80,7 +80,9 @@ impl AsyncCheck for Sns {
         if webhook.header("x-amz-sns-rawdelivery").is_ok_and(|raw| raw == "true") {
             return Err(Refused::Unexpected("raw message delivery"));
         }
-        let body = webhook.json().ok_or(Refused::Signature)?;
+        // An unsigned request must not count as a wrong signature, which would degrade the health.
+        let body = webhook.json().filter(|body| body.get("Signature").is_some());
+        let body = body.ok_or(Refused::Unexpected("body without a signature"))?;
         let text = |name: &str| body.get(name).and_then(Value::as_str).ok_or(Refused::Signature);
         let kind = text("Type")?;
         let topic = text("TopicArn")?;

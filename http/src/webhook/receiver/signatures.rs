@@ -16,11 +16,14 @@ use crate::webhook::verify::{Refused, Verified};
 const MIN_DURATION: Duration = Duration::from_secs(60);
 /// Fewer failures may be somebody's manual tests of an idle endpoint.
 const MIN_FAILURES: u64 = 3;
+/// Failures that are further apart don't add up.
+const MAX_GAP: Duration = Duration::from_secs(3600);
 
 /// The signatures that have failed since the last verified webhook.
 pub(super) struct Streak {
     /// The monotonic time of the first failure.
     began: Duration,
+    last_at: Duration,
     failures: u64,
 }
 
@@ -48,7 +51,9 @@ fn record_success(endpoint: &ReceiverState) {
 fn record_failure(endpoint: &ReceiverState) {
     let now = endpoint.clock.monotonic();
     let mut current = endpoint.failed_signatures.lock().unwrap_or_else(PoisonError::into_inner);
-    let streak = current.get_or_insert(Streak { began: now, failures: 0 });
+    let earlier = current.take().filter(|streak| now.saturating_sub(streak.last_at) < MAX_GAP);
+    let streak = current.insert(earlier.unwrap_or(Streak { began: now, last_at: now, failures: 0 }));
+    streak.last_at = now;
     streak.failures += 1;
     if streak.failures >= MIN_FAILURES && now.saturating_sub(streak.began) >= MIN_DURATION {
         let reason = format!(

@@ -97,6 +97,11 @@ async fn unsigned_requests_and_wrong_signatures_between_valid_ones_leave_the_hea
         assert_eq!(endpoint.status(signed("hush", "1")).await, 200);
         endpoint.clock.advance(MINUTE);
     }
+    for number in 0..4 {
+        assert_eq!(endpoint.status(signed("wrong", "1")).await, 401);
+        assert!(!endpoint.health.has_issue(ISSUE), "{number}");
+        endpoint.clock.advance(120 * MINUTE);
+    }
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 
 use einmal::check::Finding;
+use einmal::connect::__private::Dialer;
 use futures_util::StreamExt;
 use redis::aio::PubSub;
 use redis::{RedisError, cmd};
@@ -61,7 +62,7 @@ impl<'a> Session<'a> {
             let failed = |error: RedisError| CallError::from_redis_error(endpoint, &error);
             let stream = config
                 .connector
-                .connect(endpoint, config.timeout)
+                .connect(endpoint, config.timeout, &Dialer::default())
                 .await
                 .map_err(|error| failed(error.into()))?;
             let events =

@@ -56,3 +56,14 @@ async fn redrive_continues_behind_more_snoozing_messages_than_it_has_slots() {
     let id = fixture.start_redrive(&fixture.select_all().await, RedriveOptions::default()).await;
     wait_for_counts(&fixture, &id, [24, 0, 0, 0, 0, 130, 0]).await;
 }
+
+#[tokio::test]
+async fn redrive_without_a_success_starts_no_more_messages_than_it_has_slots() {
+    let mut fixture = Fixture::new();
+    fixture.deliver((0..140).map(|number| format!("snoozes-{number}"))).await;
+    fixture.set_fixed(true);
+    let id = fixture.start_redrive(&fixture.select_all().await, RedriveOptions::default()).await;
+    wait_for_counts(&fixture, &id, [0, 0, 0, 0, 0, 128, 12]).await;
+    advance_time(&fixture.clock, 30 * SECOND).await;
+    assert_eq!(counts(&fixture.redrive_status(&id).await), [0, 0, 0, 0, 0, 128, 12]);
+}
