@@ -2,7 +2,8 @@
 
 mod retries;
 
-use einmal::__private::is_destination;
+use axum::response::{IntoResponse, Redirect};
+use einmal::__private::{find_scope, is_destination};
 use einmal::Timestamp;
 use einmal::operator::{EntryState, QueueEntry, error_heading};
 use maud::{Markup, html};
@@ -41,6 +42,12 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         Some(group) => context.operator().group_entries(queue, group, query.get("after"), PAGE_SIZE).await?,
         None => context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?,
     };
+    if page.entries.is_empty() && !queue.contains(':') {
+        let found = find_scope(context.operator(), queue).await?;
+        if found.starts_with("jobs:") {
+            return Ok(Redirect::to(&query.only(&PARAMS).with("queue", found).link("queue")).into_response());
+        }
+    }
     let rows = page.entries.iter().map(|entry| {
         [
             id(queue, entry),

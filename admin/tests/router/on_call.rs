@@ -106,6 +106,9 @@ async fn filters_are_trimmed_and_find_a_job_queue_by_its_own_name() {
         assert_eq!(send(&router, get(&format!("/search?{query}")), "").await.header("location"), location);
     }
 
+    let location = send(&router, get("/queue?queue=invoices+"), "").await.header("location").to_owned();
+    assert_eq!(location, "queue?queue=jobs%3Ainvoices");
+
     // A scope that has the name itself takes precedence.
     fixture.add_dead_letter("own", "parked", &[("einmal-scope", "invoices")]).await;
     let page = open(&router, "/letters?scope=invoices").await;

@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use crate::components::{cell, table};
 use crate::context::RequestContext;
 use crate::params::Params;
-use crate::text::{format_duration, number, relative_time, short_text};
+use crate::text::{format_duration, long_text, number, relative_time, short_text};
 
 const MAX_GROUPS: usize = 20;
 
@@ -36,7 +36,7 @@ pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: 
             section.card #retries {
                 .heading { h2 { "Retries by error" } span.quiet { (counts.to_string()) } }
                 @if let Some(remedy) = stranded_remedy(counts) { p { "What to do: " (remedy) "." } }
-                @for holder in describe_holders(retries) { p { (holder) } }
+                @for holder in describe_holders(retries) { p { (long_text(holder)) } }
                 (table(headings, groups.iter().take(MAX_GROUPS).map(row), "None of these messages has failed."))
                 @if groups.len() > MAX_GROUPS { p.quiet { "These are the largest of " (number(groups.len() as u64)) " groups." } }
                 @if counts.is_estimate { p.quiet { "The numbers come from a sample, which can miss a rare error." } }
