@@ -77,4 +77,10 @@ if (pickAll) {
 // A payload is the response to a POST and is never cached, so returning to it would show a browser error. The history
 // gets the page without the payload instead.
 const hidePayload = document.getElementById("hide-payload");
-if (hidePayload) history.replaceState(null, "", hidePayload.href + location.hash);
+if (hidePayload) {
+  history.replaceState(null, "", hidePayload.href + location.hash);
+  // A browser may also restore the page from its memory, and so show the payload without an audit entry.
+  addEventListener("pageshow", (event) => {
+    if (event.persisted) location.replace(hidePayload.href);
+  });
+}

@@ -212,7 +212,7 @@ async fn warning_that_the_store_will_be_full_continues_after_a_restart() {
     assert_degraded(first.worker.health(), "the store will be full in about 8");
     first.kill().await;
     // The maintenance task ends with the last worker, and its samples with it.
-    run_for(&clock, 5 * SECOND).await;
+    advance_time(&clock, 5 * SECOND).await;
     assert_healthy(store.local_state().unwrap().health());
 
     let second = start_worker();
