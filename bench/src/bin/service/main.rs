@@ -44,7 +44,7 @@ const CALL_TIME: Duration = Duration::from_millis(20);
 #[derive(Debug, Parser)]
 #[command(about = "Measures a service on Kafka, compared with other settings and with hand-written loops")]
 struct Args {
-    /// The tables (loops, order, cost, modes), or rows such as sqlx/shared/key/30:hand-sqlx/shared/partition/30.
+    /// The tables (loops, readme, order, cost, modes), or rows such as sqlx/shared/key/30:hand-sqlx/shared/partition/30.
     #[arg(default_value = "loops")]
     tables: Vec<String>,
     /// The number of messages for the fastest subjects, including duplicates. Slower ones get a fraction.
@@ -107,6 +107,7 @@ fn main() -> Result<()> {
             table.push(name, measurement);
             if let Some(program) = args.against.as_ref().filter(|_| subject.is_einmal()) {
                 measurement = rig.measure(program, name).with_context(|| format!("{name} of --against"))?;
+                eprintln!("round {round}, {name} of --against: {measurement:.1?}");
             }
             earlier.push(name, measurement);
         }
@@ -119,6 +120,7 @@ fn main() -> Result<()> {
     if let Some(program) = &args.against {
         println!("\nWith {}:\n", program.display());
         earlier.print(&rows);
+        table.print_change_from(&earlier);
     }
     if args.chart {
         std::fs::write(

@@ -77,6 +77,7 @@ impl<'a> Rig<'a> {
         let run = Run {
             subject: name.to_owned(),
             topic: self.topic(load)?,
+            receipts: self.topic(Load { messages: 1, keys: None, has_duplicates: false })?,
             brokers: self.brokers.clone(),
             messages: load.messages,
             database: self.database.clone(),
@@ -100,7 +101,8 @@ impl<'a> Rig<'a> {
         })?;
         let (usage, traffic) = self.execute(program, &run)?;
 
-        let ids = if subject.work == Work::Nothing { 0 } else { i64::try_from(load.distinct_ids())? };
+        let writes_rows = !matches!(subject.work, Work::Nothing | Work::Ledger);
+        let ids = if writes_rows { i64::try_from(load.distinct_ids())? } else { 0 };
         let (rows, distinct, commits): (i64, i64, Option<i64>) = self.runtime.block_on(async {
             if let Some(mut mysql) = mysql {
                 return Ok(sqlx::query_as(MYSQL_TOTALS).fetch_one(&mut mysql).await?);

@@ -23,6 +23,8 @@ pub(crate) struct Usage {
     pub(crate) worker: f64,
     pub(crate) server: f64,
     pub(crate) allocations: Option<f64>,
+    /// The most memory that the process has used, in KiB.
+    pub(crate) peak_kib: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -30,6 +32,8 @@ pub(crate) struct Run {
     pub(crate) subject: String,
     pub(crate) brokers: String,
     pub(crate) topic: String,
+    /// The topic to which the README's first program sends.
+    pub(crate) receipts: String,
     pub(crate) messages: u64,
     pub(crate) database: String,
     pub(crate) mysql: Option<String>,
@@ -88,6 +92,7 @@ impl Run {
         let rate = rate(self.messages, (last.0 - first.0).as_secs_f64());
         let allocations =
             first.3.zip(last.3).map(|(first, last)| (last - first) as f64 / self.messages as f64);
-        Ok(Usage { rate, worker: each(last.1 - first.1), server: each(last.2 - first.2), allocations })
+        let (worker, server) = (each(last.1 - first.1), each(last.2 - first.2));
+        Ok(Usage { rate, worker, server, allocations, peak_kib: process::peak_kib() })
     }
 }

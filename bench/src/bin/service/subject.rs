@@ -39,6 +39,8 @@ pub(crate) enum Work {
     Webhook,
     /// It writes to MySQL, in a transactional step.
     Step,
+    /// The README's first program: it appends to a tree in sled, and sends a receipt to Kafka.
+    Ledger,
 }
 
 impl Work {
@@ -99,7 +101,7 @@ impl Subject {
             (true, Work::Waiting) => 300,
             (true, _) => 125,
             (false, Work::Nothing | Work::Batch) => 1,
-            (false, Work::Shared) => 4,
+            (false, Work::Shared | Work::Ledger) => 4,
             (false, Work::Waiting) => 50,
             (false, _) => 10,
         })
@@ -145,6 +147,14 @@ pub(crate) fn rows(name: &str) -> Vec<[String; 2]> {
                 row("sqlx/step/topic/1000", "hand-sqlx/step/topic/1000"),
             ])
             .collect(),
+        "readme" => [
+            "sled/ledger/key/1000",
+            "sqlx/single/key/1000",
+            "sqlx/batch/key/1000",
+            "memory/nothing/partition",
+        ]
+        .map(|subject| row(subject, subject))
+        .into(),
         "order" => ["fjall/nothing", "sled/nothing", "postgres/batch"].map(orders).concat(),
         "cost" => vec![
             row("postgres/waiting/key/1000", "hand/waiting/partition/1000"),

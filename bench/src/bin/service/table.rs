@@ -45,7 +45,8 @@ impl Table {
         }
         println!(
             "\n| subject | messages/s | worker, µs of CPU per message | PostgreSQL, µs of CPU per message \
-             | rows per transaction or savepoint | allocations per message |\n|---|---|---|---|---|---|"
+             | rows per transaction or savepoint | allocations per message | peak memory, MiB |\n\
+             |---|---|---|---|---|---|---|"
         );
         for (subject, rounds) in &self.0 {
             let figures = [
@@ -54,8 +55,27 @@ impl Table {
                 format_spread(rounds.iter().map(|round| round.usage.server), 1),
                 format_spread(rounds.iter().filter_map(|round| round.rows_per_commit), 0),
                 format_spread(rounds.iter().filter_map(|round| round.usage.allocations), 1),
+                format_spread(rounds.iter().filter_map(peak_mib), 1),
             ];
             println!("| {subject} | {} |", figures.join(" | "));
         }
     }
+
+    /// Prints how each subject differs from its measurement with an earlier build in the same round.
+    pub(crate) fn print_change_from(&self, earlier: &Self) {
+        println!("\n| subject | rate ÷ earlier | CPU ÷ earlier | peak memory ÷ earlier |\n|---|---|---|---|");
+        for (subject, rounds) in &self.0 {
+            let pairs = || rounds.iter().zip(earlier.rounds(subject));
+            let figures = [
+                format_spread(pairs().map(|(own, other)| own.usage.rate / other.usage.rate), 2),
+                format_spread(pairs().map(|(own, other)| own.usage.worker / other.usage.worker), 2),
+                format_spread(pairs().filter_map(|(own, other)| Some(peak_mib(own)? / peak_mib(other)?)), 2),
+            ];
+            println!("| {subject} | {} |", figures.join(" | "));
+        }
+    }
+}
+
+fn peak_mib(measurement: &Measurement) -> Option<f64> {
+    measurement.usage.peak_kib.map(|kib| kib as f64 / 1024.0)
 }

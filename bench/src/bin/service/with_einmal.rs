@@ -9,7 +9,7 @@ use einmal_app::axum::{Router, body::Body, http::Request};
 use einmal_app::types::Source;
 use einmal_app::webhook::{Provider, Verified, WebhookReceiver};
 use einmal_app::{Consumer, DurableRetries, IntoHandler, Json, Kafka, Processor, Service, State, Steps};
-use einmal_app::{handler, kafka, step_table, store};
+use einmal_app::{Sender, SledTx, handler, kafka, step_table, store};
 use einmal_postgres::PostgresTx;
 use rdkafka::Message;
 use rdkafka::message::OwnedMessage;
@@ -23,6 +23,7 @@ use crate::run::{Run, Usage};
 use crate::subject::{Order, Program, Subject, Work};
 use crate::{BOOK, BOOK_IN_MYSQL, BOOK_MANY, CALL_TIME, SCOPE};
 
+const RECEIPTS: &str = "receipts";
 const WEBHOOK_PATH: &str = "/payments";
 /// The share of IDs that the default inbox must write once. A stall gives a few messages ordinary claims by design.
 const MIN_SINGLE_WRITE_PERCENT: u64 = 98;
@@ -31,6 +32,13 @@ type Log = State<Arc<Calls>>;
 
 async fn nothing(Json(payment): Json<Payment>, State(calls): Log) {
     calls.record(&payment);
+}
+
+async fn ledger(Json(payment): Json<Payment>, State(calls): Log, out: Sender, tx: &mut SledTx) -> Result<()> {
+    calls.record(&payment);
+    tx.append("ledger", format!("{} {}", payment.id, payment.cents))?;
+    out.send(einmal_app::Message::to(RECEIPTS).json(&payment.id)?)?;
+    Ok(())
 }
 
 async fn book(Json(payment): Json<Payment>, State(calls): Log, tx: &mut PostgresTx) -> Result<()> {
@@ -117,6 +125,7 @@ pub(crate) async fn run(run: &Run, subject: Subject) -> Result<Usage> {
     let usage = match (subject.program, subject.work) {
         (Memory, Work::Nothing) => serve!(MemoryStore::default(), nothing),
         (Sled, Work::Nothing) => serve!(store::sled(&run.dir).await?, nothing),
+        (Sled, Work::Ledger) => serve!(store::sled(&run.dir).await?, ledger),
         (Fjall, Work::Nothing) => serve!(store::fjall(&run.dir).await?, nothing),
         (Postgres | ClaimFirst, Work::Waiting) => serve!(postgres().await?, wait_and_book),
         (Postgres | ClaimFirst, Work::Single | Work::Deferred | Work::Shared) => {
@@ -150,8 +159,12 @@ async fn serve<S: DedupStore + Clone>(
     handler: impl IntoHandler<S>,
 ) -> Result<Usage> {
     let (counters, group) = (Counters::install()?, format!("group-{:016x}", rand::random::<u64>()));
-    let (service, topic) =
-        (Service::builder(store), Kafka::new(&run.brokers).subscribe(&run.topic, &group).scope(SCOPE));
+    let broker = Kafka::new(&run.brokers);
+    let mut service = Service::builder(store);
+    if subject.work == Work::Ledger {
+        service = service.destination(RECEIPTS, broker.destination(&run.receipts)?);
+    }
+    let topic = broker.subscribe(&run.topic, &group).scope(SCOPE);
     let topic = match subject.order {
         Order::Topic => {
             let (own_loop, processor) = Consumer::from_loop(SCOPE);
