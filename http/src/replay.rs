@@ -80,7 +80,9 @@ pub(crate) fn write(parts: &response::Parts, allowed: &[HeaderName], body: Optio
     let mut record = Vec::with_capacity(8 + headers_len + body.len());
     record.push(FORMAT);
     // Writing to memory cannot fail. If it did, the empty record would be read as "not stored".
-    let mut record = postcard::to_extend(&head, record).unwrap_or_default();
+    if postcard::to_extend(&head, &mut record).is_err() {
+        return Bytes::new();
+    }
     record.extend_from_slice(body);
     Bytes::from(record)
 }

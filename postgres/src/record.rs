@@ -73,11 +73,13 @@ pub(crate) fn fence_to_sql(fence: Fence) -> i64 {
 /// Encodes a fingerprint as it is stored: its version, then its digest.
 pub(crate) fn encode_fingerprint(fingerprint: &Fingerprint) -> Option<Vec<u8>> {
     // A vector that grows byte by byte would be reallocated three times.
-    postcard::to_extend(fingerprint, Vec::with_capacity(size_of::<Fingerprint>())).ok()
+    let mut bytes = Vec::with_capacity(size_of::<Fingerprint>());
+    postcard::to_extend(fingerprint, &mut bytes).ok()?;
+    Some(bytes)
 }
 
 pub(crate) fn encode_reason(reason: &FailReason) -> Option<Vec<u8>> {
-    postcard::to_stdvec(reason).ok()
+    postcard::to_vec(reason).ok()
 }
 
 pub(crate) fn reason(bytes: Option<&[u8]>) -> Option<FailReason> {

@@ -31,7 +31,7 @@ pub(crate) async fn step(client: &Client, mut request: ExpireRequest) -> StoreRe
         is_removed || is_new(&mut counted, key.id().as_str())
     });
     let (records, mut page) = request.select(listed);
-    let next = page.next.map(|next| postcard::to_stdvec(&(next, counted)));
+    let next = page.next.map(|next| postcard::to_vec(&(next, counted)));
     page.next = next.transpose().map_err(invalid)?.map(Bytes::from);
 
     let completed_by = record::micros(request.completed_by.since(Timestamp::MIN));

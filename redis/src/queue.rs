@@ -91,7 +91,7 @@ fn accept_argument(request: &AcceptRequest) -> Bytes {
 }
 
 fn encode_history(history: &History) -> Bytes {
-    postcard::to_stdvec(history).unwrap_or_default().into()
+    postcard::to_vec(history).unwrap_or_default().into()
 }
 
 fn finish_arguments(queue: &QueueName, verdicts: &[(EntryLocation, Verdict)]) -> Vec<Bytes> {
@@ -433,8 +433,8 @@ impl QueueStore for RedisStore {
                 (_, response) => return Ok(Some(response)),
             };
         let tail = match &erased.phase {
-            Phase::Completed(outcome) => postcard::to_stdvec(&outcome.result).ok(),
-            Phase::Failed(failed) => postcard::to_stdvec(&failed.reason).ok(),
+            Phase::Completed(outcome) => postcard::to_vec(&outcome.result).ok(),
+            Phase::Failed(failed) => postcard::to_vec(&failed.reason).ok(),
             _ => None,
         };
         let tail = tail.ok_or_else(|| batch::undecodable(key))?;
@@ -447,7 +447,7 @@ impl QueueStore for RedisStore {
         let AmendRequest { key, queue, id, order, amendment } = request;
         let (duration, reason) = match amendment {
             Amendment::Cancel { retention } => {
-                (retention, postcard::to_stdvec(&FailReason::cancelled()).unwrap_or_default())
+                (retention, postcard::to_vec(&FailReason::cancelled()).unwrap_or_default())
             }
             Amendment::Reschedule { delay } => (delay, Vec::new()),
         };

@@ -234,9 +234,9 @@ pub(crate) fn put_settle(request: &SettleRequest, call_id: CallId, max_value: us
     // Writing to a `Vec` cannot fail.
     let _ = match transition {
         Transition::Complete { result } => {
-            postcard::to_io(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)
+            postcard::to_extend(&StoredResult::within(result.clone(), max_value.min(rules.max_result)), bytes)
         }
-        Transition::Fail(Failing::ForGood(reason)) => postcard::to_io(&reason.clone().cut(), bytes),
+        Transition::Fail(Failing::ForGood(reason)) => postcard::to_extend(&reason.clone().cut(), bytes),
         _ => return,
     };
 }

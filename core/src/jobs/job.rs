@@ -194,8 +194,8 @@ impl Job {
     pub(super) fn content(self, queue: &QueueName, key: &DedupKey) -> Content {
         let identity = (key.encode(), self.fingerprint());
         let key_and_fingerprint = match &self.record_key {
-            Some(record_key) => postcard::to_allocvec(&(identity, record_key)),
-            None => postcard::to_allocvec(&identity),
+            Some(record_key) => postcard::to_vec(&(identity, record_key)),
+            None => postcard::to_vec(&identity),
         };
         let key_and_fingerprint = key_and_fingerprint.ok().map(Bytes::from);
         let headers = self.headers.into_iter().map(|(name, value)| (name.into(), value)).collect();

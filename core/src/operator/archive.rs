@@ -44,7 +44,7 @@ pub(super) fn complete_start(start: &[u8]) -> Option<Bytes> {
     let ((queue, at, _body_len), body) =
         postcard::take_from_bytes::<(String, Timestamp, usize)>(start).ok()?;
     let archived = Archived { queue, at, body: Content::complete_start(body)? };
-    postcard::to_allocvec(&archived).ok().map(Bytes::from)
+    postcard::to_vec(&archived).ok().map(Bytes::from)
 }
 
 impl Operator {
@@ -61,7 +61,7 @@ impl Operator {
         let destination = |queue: &QueueName, row: &Listed| {
             let archived =
                 Archived { queue: queue.to_string(), at: self.now_minus(row.age), body: row.body.clone() };
-            Some((archive_queue(), postcard::to_allocvec(&archived).ok()?.into()))
+            Some((archive_queue(), postcard::to_vec(&archived).ok()?.into()))
         };
         self.move_all(selection, destination).await
     }

@@ -147,7 +147,7 @@ impl Message {
         }
         let event =
             ["source", "type", "subject"].map(|wanted| attributes.iter().find(|(name, _)| name == wanted));
-        let parts = (postcard::to_stdvec(&content).ok()?, &self.name, event);
+        let parts = (postcard::to_vec(&content).ok()?, &self.name, event);
         Some(Fingerprint::canonical_json(Some(&serde_json::to_vec(&parts).ok()?), &[]))
     }
 
@@ -156,7 +156,7 @@ impl Message {
         let content = &self.content;
         let payload = Fingerprint::canonical_json(content.payload.as_deref(), &[]);
         let parts = (payload, &content.address, &content.key, &content.ordering_key);
-        Some(Fingerprint::raw(Some(&postcard::to_stdvec(&parts).ok()?)))
+        Some(Fingerprint::raw(Some(&postcard::to_vec(&parts).ok()?)))
     }
 
     /// Sets the payload to `value` as JSON, and the content type to `application/json` unless one is set.
@@ -294,10 +294,10 @@ impl Content {
         let is_shared =
             self.payload.is_none() && self.part.as_ref().is_some_and(|part| part.original.is_some());
         let version = if is_shared { SHARED_VERSION } else { VERSION };
-        let mut bytes = vec![version; 1 + postcard::experimental::serialized_size(self).ok()?];
+        let mut bytes = vec![version; 1 + postcard::serialized_size(self).ok()?];
         postcard::to_slice(self, bytes.get_mut(1..)?).ok()?;
         if let Some(part) = &self.part {
-            bytes = [&bytes, postcard::to_allocvec(part).ok()?.as_slice(), PART_SUFFIX].concat();
+            bytes = [&bytes, postcard::to_vec(part).ok()?.as_slice(), PART_SUFFIX].concat();
         }
         Some(bytes.into())
     }
@@ -321,7 +321,7 @@ impl Content {
         let [VERSION | SHARED_VERSION, fields @ ..] = start else { return None };
         let (before_payload, rest) = postcard::take_from_bytes::<BeforePayload<'_>>(fields).ok()?;
         let sample = Some(rest.get(..SAMPLE_LEN)?);
-        postcard::to_allocvec(&(VERSION, before_payload, sample)).ok().map(Bytes::from)
+        postcard::to_vec(&(VERSION, before_payload, sample)).ok().map(Bytes::from)
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {

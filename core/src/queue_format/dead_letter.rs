@@ -166,12 +166,12 @@ impl StoredDeadLetter {
                 .collect(),
             original: delivery.original().map(|KeptOriginal(bytes)| bytes.clone()),
         };
-        let mut key = postcard::to_allocvec(&envelope).ok()?;
+        let mut key = postcard::to_vec(&envelope).ok()?;
         if !self.failed_attempts.is_empty() || delivery.decoded_json().is_some() {
-            key.extend(postcard::to_allocvec(&self.failed_attempts).ok()?);
+            key.extend(postcard::to_vec(&self.failed_attempts).ok()?);
         }
         if let Some(json) = delivery.decoded_json() {
-            key.extend(postcard::to_allocvec(json).ok()?);
+            key.extend(postcard::to_vec(json).ok()?);
         }
         let headers = delivery.headers().iter();
         let content = Content {

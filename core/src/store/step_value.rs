@@ -125,7 +125,7 @@ pub(crate) struct StepValue {
 impl StepValue {
     pub(crate) fn encode(&self) -> Bytes {
         // Serializing these types can't fail.
-        let header = postcard::to_allocvec(&(self.state, self.fingerprint, &self.outer)).unwrap_or_default();
+        let header = postcard::to_vec(&(self.state, self.fingerprint, &self.outer)).unwrap_or_default();
         [[VERSION].as_slice(), &header, &self.result].concat().into()
     }
 

@@ -19,7 +19,7 @@ pub(crate) fn check_record(bytes: &[u8]) {
     }
     if let Ok(record) = postcard::from_bytes::<Record>(bytes) {
         reached("a record");
-        assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&record).unwrap()), Ok(record));
+        assert_eq!(postcard::from_bytes(&postcard::to_vec(&record).unwrap()), Ok(record));
     }
 }
 

@@ -54,7 +54,7 @@ fn sealed(input: &[u8], is_incomplete: bool) -> Vec<u8> {
     let counts = b"ruan".map(|tag| frames.iter().filter(|frame| frame.0 == tag).count() as u64);
     let missing: &[&str] = if is_incomplete { &["a batch"] } else { &[] };
     let checksum: [u8; 32] = Sha256::digest(&export).into();
-    export.extend(encode((b'z', &[], &postcard::to_allocvec(&(1_u8, counts, missing, checksum)).unwrap())));
+    export.extend(encode((b'z', &[], &postcard::to_vec(&(1_u8, counts, missing, checksum)).unwrap())));
     export
 }
 

@@ -71,8 +71,9 @@ pub(super) const fn seconds(time: Timestamp) -> i64 {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+    let mut bytes = vec![VERSION];
     // Serializing these types can't fail.
-    postcard::to_extend(value, vec![VERSION]).unwrap_or_default()
+    postcard::to_extend(value, &mut bytes).map(|()| bytes).unwrap_or_default()
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

@@ -109,7 +109,7 @@ impl Segment {
             row.number = row.number.wrapping_sub(replace(&mut number, row.number));
             row.micros = row.micros.wrapping_sub(replace(&mut micros, row.micros));
         }
-        Some(postcard::to_allocvec(&(VERSION, stored)).ok()?.into())
+        Some(postcard::to_vec(&(VERSION, stored)).ok()?.into())
     }
 
     /// Returns `None` for a segment of a newer version, which must be left alone. An outdated or damaged segment is

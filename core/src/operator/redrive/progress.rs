@@ -49,7 +49,7 @@ impl Progress {
         let mut ended = self.ended.clone();
         ended.sort_unstable();
         let encoded = Self { open: delta_encode(&self.open), ended: delta_encode(&ended), ..*self };
-        postcard::to_allocvec(&encoded).ok().map(Bytes::from)
+        postcard::to_vec(&encoded).ok().map(Bytes::from)
     }
 
     pub(super) fn counts(&self, total: usize) -> RedriveCounts {

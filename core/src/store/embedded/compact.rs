@@ -155,13 +155,13 @@ pub(super) fn encode_value(record: &Record) -> Option<Vec<u8>> {
         token,
     };
     let result = result.unwrap_or_default();
-    let mut bytes =
-        postcard::to_extend(&(flags, fixed), Vec::with_capacity(TYPICAL_LEN + result.len())).ok()?;
+    let mut bytes = Vec::with_capacity(TYPICAL_LEN + result.len());
+    postcard::to_extend(&(flags, fixed), &mut bytes).ok()?;
     if let Some(fingerprint) = fingerprint {
-        bytes = postcard::to_extend(fingerprint, bytes).ok()?;
+        postcard::to_extend(fingerprint, &mut bytes).ok()?;
     }
     if has_history {
-        bytes = postcard::to_extend(&history, bytes).ok()?;
+        postcard::to_extend(&history, &mut bytes).ok()?;
     }
     bytes.extend_from_slice(result);
     Some(bytes)

@@ -297,8 +297,9 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, StoreError> {
 /// Encodes `value` like [`encode`], and appends it to `bytes`.
 pub(super) fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> Result<Vec<u8>, StoreError> {
     bytes.push(VALUE_VERSION);
-    postcard::to_extend(value, bytes)
-        .map_err(|e| StoreError::new(StoreErrorKind::Misuse, "a record cannot be encoded").with_source(e))
+    postcard::to_extend(value, &mut bytes)
+        .map_err(|e| StoreError::new(StoreErrorKind::Misuse, "a record cannot be encoded").with_source(e))?;
+    Ok(bytes)
 }
 
 /// Decodes the output of [`encode`]. Returns `None` if the bytes are invalid or have an unknown version.

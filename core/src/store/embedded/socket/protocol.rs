@@ -127,7 +127,8 @@ pub(super) fn frame(value: &impl Serialize) -> Result<Vec<u8>, StoreError> {
         );
         StoreError::new(StoreErrorKind::Misuse, detail)
     };
-    let mut frame = postcard::to_extend(value, vec![0; 4]).map_err(|error| too_long().with_source(error))?;
+    let mut frame = vec![0; 4];
+    postcard::to_extend(value, &mut frame).map_err(|error| too_long().with_source(error))?;
     let (head, body) = frame
         .split_first_chunk_mut::<4>()
         .filter(|(_, body)| body.len() <= MAX_FRAME)

@@ -279,7 +279,7 @@ pub(super) fn encode(value: &impl Serialize, tail: &[u8]) -> Result<Vec<u8>> {
     bytes.push(VERSION);
     let encode_error =
         |error| StoreError::new(StoreErrorKind::Misuse, "a queue entry cannot be encoded").with_source(error);
-    let mut bytes = postcard::to_extend(value, bytes).map_err(encode_error)?;
+    postcard::to_extend(value, &mut bytes).map_err(encode_error)?;
     bytes.extend_from_slice(tail);
     Ok(bytes)
 }
