@@ -42,7 +42,7 @@ jobs:
             --volume /dev:/dev \
             --volume "$RUNNER_TEMP/micromamba-bin/micromamba:/usr/local/bin/micromamba:ro" \
             --volume "$GITHUB_WORKSPACE:/checkout:ro" \
-            rust:1.95-bookworm \
+            rust:1.100-bookworm \
             sh -c 'cp -R /checkout /einmal && exec /einmal/.ci/run'
 
   macos:
@@ -52,7 +52,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       # The README's two commands.
       - run: cargo quickstart
       - run: cargo test
@@ -66,6 +66,6 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       # testcontainers pulls the published images of Kafka and RabbitMQ.
       - run: cargo test --workspace --features einmal-tests/docker --test app containers::docker

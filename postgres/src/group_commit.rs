@@ -200,7 +200,6 @@ impl<T: BatchItem> CallQueue<T> {
     /// starts its own call.
     fn release_if_empty(&mut self) -> bool {
         let is_empty = self.waiting.is_empty();
-        // Not `-= usize::from(is_empty)`, which rustc 1.95 to 1.97 can miscompile (rust-lang/rust#158206).
         if is_empty {
             self.in_flight -= 1;
         }

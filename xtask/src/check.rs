@@ -9,7 +9,6 @@ mod layers;
 mod length;
 mod packages;
 mod profiles;
-mod rust_version;
 
 use std::path::Path;
 use std::process::Command;
@@ -47,7 +46,6 @@ const QUICK_STEPS: &[Step] = &[
     ("the adapters' features", features::run),
     ("build profiles", profiles::run),
     ("the published packages", packages::run),
-    ("rust-version", rust_version::run),
     ("licences, sources, advisories", deny::run),
 ];
 

@@ -39,7 +39,7 @@ enum Task {
     /// Run the static checks: format, lints, docs, dependencies, layers, licences, file length, build profiles, the
     /// published packages and the public API.
     Check(check::Args),
-    /// Run the gateway for aarch64 under qemu, and type-check for macOS and on the oldest supported Rust.
+    /// Run the gateway for aarch64 under qemu, and type-check for macOS.
     Platforms,
     /// Run `check`, then `test`.
     Ci,

@@ -23,7 +23,7 @@ const PROGRAMS: [(&str, &[&str]); 3] = [
     ("mosquitto_pub", &["mosquitto", "mosquitto-clients"]),
 ];
 
-/// Selects `einmal-app` with the features that compile no C code, and need no newer Rust.
+/// Selects `einmal-app` with the features that compile no C code.
 const APP: [&str; 4] = [
     "check",
     "--locked",
@@ -31,7 +31,7 @@ const APP: [&str; 4] = [
     "--features=admin,amqp,api-client,diesel-async,fjall,mqtt,opentelemetry,redis,sea-orm-1,sqlx,testkit,webhook",
 ];
 
-const STEPS: &[Step] = &[("aarch64", aarch64), ("macOS", macos), ("the oldest supported Rust", oldest_rust)];
+const STEPS: &[Step] = &[("aarch64", aarch64), ("macOS", macos)];
 
 pub(crate) fn run(root: &Path) -> Result<()> {
     check::run_steps(root, STEPS)
@@ -84,11 +84,5 @@ fn macos(root: &Path) -> Result<()> {
             "--target",
             TARGET,
         ]))
-    })
-}
-
-fn oldest_rust(root: &Path) -> Result<()> {
-    with("oldest-rust", Toolchain::from_version(root, env!("CARGO_PKG_RUST_VERSION")), |toolchain| {
-        run_command(toolchain.cargo(root).args(APP))
     })
 }

@@ -5,7 +5,7 @@
 //! [dependencies]
 //! anyhow = "1"
 //! einmal-app = { path = "../einmal/app", default-features = false, features = ["kafka", "sqlx"] }
-//! rdkafka = "0.39"
+//! rdkafka = "0.40"
 //! serde = { version = "1", features = ["derive"] }
 //! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal"] }

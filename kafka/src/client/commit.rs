@@ -1,6 +1,6 @@
 //! The commit thread, which commits offsets, and looks up committed offsets and the cluster's ID.
 //!
-//! Commits are synchronous, because the client does not report the result of an asynchronous commit (rdkafka 0.39
+//! Commits are synchronous, because the client does not report the result of an asynchronous commit (rdkafka
 //! calls `commit_callback` only for automatic commits: fede1024/rust-rdkafka#856). A synchronous commit can block for
 //! as long as the broker is unavailable, so it can't run on the poll thread. Only one commit is in flight at a time,
 //! so that an older commit can't be retried after a newer one.

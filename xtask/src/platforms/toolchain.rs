@@ -1,4 +1,4 @@
-//! Installs another version of Rust, or another target: with rustup if it can fetch them, and otherwise from conda-forge.
+//! Installs the standard library of another target: with rustup if it can fetch it, and otherwise from conda-forge.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,9 +7,6 @@ use anyhow::{Context, Result};
 
 use crate::command::{capture, cargo, conda_forge, outside_xtask, run as run_command, succeeds};
 use crate::consent;
-
-/// A version for which conda-forge has the standard libraries of other targets.
-const CONDA_CROSS_VERSION: &str = "1.94.0";
 
 /// The folder with `cargo` and `rustc`, or `None` for the toolchain that runs this task.
 pub(super) struct Toolchain(Option<PathBuf>);
@@ -21,42 +18,20 @@ impl Toolchain {
         if Path::new(libraries.trim()).is_dir() {
             return Ok(Self(None));
         }
-        let packages = [format!("rust={CONDA_CROSS_VERSION}"), format!("rust-std-{target}")];
-        Self::install(root, target, &packages, || rustup(&["target", "add", target]).then_some(Self(None)))
-    }
-
-    pub(super) fn from_version(root: &Path, version: &str) -> Result<Self> {
-        let sysroot = || {
-            let mut rustc = Command::new("rustup");
-            // Unlike `rustup which`, this never installs the toolchain.
-            let output = rustc.args(["run", version, "rustc", "--print", "sysroot"]).output().ok()?;
-            let folder = PathBuf::from(str::from_utf8(&output.stdout).ok()?.trim());
-            output.status.success().then(|| Self(Some(folder.join("bin"))))
-        };
-        let install = ["toolchain", "install", version, "--profile=minimal", "--no-self-update"];
-        let with_rustup = || rustup(&install).then(sysroot).flatten();
-        sysroot().map_or_else(|| Self::install(root, version, &[format!("rust={version}")], with_rustup), Ok)
-    }
-
-    fn install(
-        root: &Path,
-        name: &str,
-        packages: &[String],
-        with_rustup: impl FnOnce() -> Option<Self>,
-    ) -> Result<Self> {
-        let folder = root.join("target").join(format!("rust-{name}"));
+        let folder = root.join("target").join(format!("rust-{target}"));
         let bin = folder.join("bin");
         if !succeeds(Command::new(bin.join("cargo")).arg("--version")) {
             consent::ask(&[format!(
-                "with rustup, or with micromamba into {}: Rust for {name}",
+                "with rustup, or with micromamba into {}: Rust for {target}",
                 folder.display()
             )])?;
-            if let Some(toolchain) = with_rustup() {
-                return Ok(toolchain);
+            if run_command(Command::new("rustup").args(["target", "add", target])).is_ok() {
+                return Ok(Self(None));
             }
-            let (rust, others) = packages.split_first().context("no package was given")?;
-            let install = conda_forge(rust, &folder);
-            run_command(install.context("rustup can't install it, and micromamba is missing")?.args(others))?;
+            let rust = concat!("rust>=", env!("CARGO_PKG_RUST_VERSION"));
+            let mut install =
+                conda_forge(rust, &folder).context("rustup can't install it, and micromamba is missing")?;
+            run_command(install.arg(format!("rust-std-{target}")))?;
         }
         Ok(Self(Some(bin)))
     }
@@ -67,8 +42,4 @@ impl Toolchain {
         command.env("RUSTC", bin.join("rustc")).env_remove("CARGO");
         command
     }
-}
-
-fn rustup(arguments: &[&str]) -> bool {
-    run_command(Command::new("rustup").args(arguments)).is_ok()
 }
