@@ -36,7 +36,7 @@ impl Hook for LosesReplies {
     async fn on_frame(&self, direction: Direction, frame: &mut Vec<u8>) -> Action {
         let is_lost = direction == Direction::ToClient
             && String::from_utf8_lossy(frame).contains("COMMIT\0")
-            && self.0.fetch_update(SeqCst, SeqCst, |remaining| remaining.checked_sub(1)).is_ok();
+            && self.0.try_update(SeqCst, SeqCst, |remaining| remaining.checked_sub(1)).is_ok();
         if is_lost { Action::Close } else { Action::Forward }
     }
 }

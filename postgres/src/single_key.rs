@@ -181,7 +181,7 @@ impl SingleKey {
             let keys = u64::try_from(row.try_get::<_, i64>(0).ok()?).unwrap_or_default();
             let until = row.try_get::<_, i64>(1).ok()?.checked_add(micros(HEADROOM_VALIDITY))?;
             let headroom = Headroom { until, by_scope: row.try_get(2).ok()? };
-            Some(headroom).filter(|_| keys.saturating_add(MIN_HEADROOM) <= self.max_keys)
+            (keys.saturating_add(MIN_HEADROOM) <= self.max_keys).then_some(headroom)
         };
         let headroom = rows.first().and_then(headroom);
         self.last_check().headroom = headroom;

@@ -19,9 +19,9 @@ use crate::{list, record};
 const REMEMBERED: usize = 128;
 
 pub(crate) async fn step(client: &Client, mut request: ExpireRequest) -> StoreResult<ExpiredPage> {
-    let invalid = |_| StoreError::new(StoreErrorKind::Misuse, "`after` is not from a step of this store");
+    let invalid = || StoreError::new(StoreErrorKind::Misuse, "`after` is not from a step of this store");
     let cursor = request.after.as_deref().map(postcard::from_bytes::<(Bytes, Vec<u64>)>);
-    let (after, counted) = cursor.transpose().map_err(invalid)?.unzip();
+    let (after, counted) = cursor.transpose().map_err(|_| invalid())?.unzip();
     let mut counted = counted.unwrap_or_default();
     request.after = after;
 
@@ -32,7 +32,7 @@ pub(crate) async fn step(client: &Client, mut request: ExpireRequest) -> StoreRe
     });
     let (records, mut page) = request.select(listed);
     let next = page.next.map(|next| postcard::to_vec(&(next, counted)));
-    page.next = next.transpose().map_err(invalid)?.map(Bytes::from);
+    page.next = next.transpose().map_err(|_| invalid())?.map(Bytes::from);
 
     let completed_by = record::micros(request.completed_by.since(Timestamp::MIN));
     let argument = [&record::NO_GROUP[..], &completed_by.to_be_bytes()].concat();

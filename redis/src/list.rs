@@ -45,8 +45,8 @@ impl PageCursor {
     fn read(mut bytes: &[u8]) -> Option<Self> {
         let primaries_checksum = bytes.try_get_u16().ok()?;
         let primary_index = bytes.try_get_u16().ok()?;
-        Some(Self { primaries_checksum, primary_index, cursor: bytes.try_get_u64().ok()? })
-            .filter(|_| bytes.is_empty())
+        let cursor = bytes.try_get_u64().ok()?;
+        bytes.is_empty().then_some(Self { primaries_checksum, primary_index, cursor })
     }
 
     fn bytes(&self) -> Bytes {

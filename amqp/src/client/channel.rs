@@ -376,7 +376,8 @@ impl ConsumerState {
         }
         let rescue =
             Arc::clone(&self.rescue).run(self.incoming(tag, delivery, deliveries), risk, previous_rescue);
-        deliveries.last_rescue = Some(self.background_tasks.spawn(rescue)).filter(|_| self.in_order);
+        let task = self.background_tasks.spawn(rescue);
+        deliveries.last_rescue = self.in_order.then_some(task);
         Ok(())
     }
 

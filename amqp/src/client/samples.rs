@@ -61,7 +61,7 @@ pub(crate) struct ChannelSampler<'a> {
 impl ChannelSampler<'_> {
     /// Passes samples until the future is dropped. An error only delays the jobs, and never ends the channel.
     pub(crate) async fn run(&self) -> Infallible {
-        let Some(samples) = &self.state.samples else { return std::future::pending().await };
+        let Some(samples) = &self.state.samples else { std::future::pending::<!>().await };
         let mut ends = Ends::default();
         let mut counting_channel = None;
         loop {

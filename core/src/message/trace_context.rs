@@ -30,7 +30,8 @@ pub(crate) fn parent(delivery: &Delivery) -> Option<&str> {
     let _flags = part(2)?;
     let is_zero = |id: &str| id.bytes().all(|digit| digit == b'0');
     let has_valid_end = extra_fields.is_empty() || version != "00" && extra_fields.starts_with(b"-");
-    Some(known_fields).filter(|_| has_valid_end && version != "ff" && !is_zero(trace) && !is_zero(parent))
+    let is_valid = has_valid_end && version != "ff" && !is_zero(trace) && !is_zero(parent);
+    is_valid.then_some(known_fields)
 }
 
 /// Returns all `tracestate` headers joined into one value. They are ignored without a valid `traceparent`.

@@ -33,7 +33,7 @@ struct PanickingDeadLetters {
 #[async_trait]
 impl DeadLetters for PanickingDeadLetters {
     async fn publish(&self, _: DeadLetter) -> Result<(), DeadLetterError> {
-        let left = self.panics.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        let left = self.panics.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
         assert!(left.is_err(), "the destination panics");
         Ok(())
     }

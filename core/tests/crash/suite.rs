@@ -185,7 +185,7 @@ async fn run_forever<F: Future<Output = ()> + Send>(
     let tasks = (0..16).map(|task| {
         let operation = operation.clone();
         tokio::spawn(async move {
-            for number in 0u64.. {
+            for number in 0..u64::MAX {
                 let id = format!("{run}-{task}-{number}");
                 operation(id.clone()).await;
                 acknowledge(&id);

@@ -287,7 +287,7 @@ impl Ledger {
         };
         let backlog = share(self.iter().filter(|partition| is_blocked(partition)).count());
         let cache = share(self.iter().filter(|partition| !partition.offloaded.is_empty()).count());
-        let backlog = Some(backlog).filter(|_| !self.has_single_partition());
+        let backlog = (!self.has_single_partition()).then_some(backlog);
         let Self { partitions, waiting, .. } = self;
         for partition in partitions.values_mut().flat_map(BTreeMap::values_mut) {
             let before = partition.waiting();

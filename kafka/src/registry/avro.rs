@@ -217,7 +217,7 @@ impl Converter<'_> {
 
     /// A record keeps its shape, so that the pointers of a fingerprint policy still apply.
     fn with_name(&mut self, json: Value, schema: &Schema) -> Result<Value, Invalid> {
-        let writer = Some(self.writer).filter(|_| self.style == Style::WithNames);
+        let writer = (self.style == Style::WithNames).then_some(self.writer);
         let Some(name) = writer.and_then(|writer| writer.name_of(schema)) else { return Ok(json) };
         self.names_size += name.len().max(MIN_NAME_SIZE);
         match json {

@@ -67,7 +67,7 @@ async fn store_works_whichever_diagnostic_is_refused(program: &Path) {
                 assert_eq!(store.stats().await.is_err(), command == "DBSIZE", "{id}");
             };
             let claims = async {
-                for number in 0.. {
+                for number in 0..u64::MAX {
                     claim_and_complete(&store, &format!("{id} {number}")).await;
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }

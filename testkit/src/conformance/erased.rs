@@ -35,7 +35,6 @@ impl ErasedHarness {
     }
 
     /// Runs `case`, and then drops the harness.
-    #[must_use]
     pub fn run(self, case: ErasedCase) -> LocalBoxFuture<'static, ()> {
         Box::pin(async move { case(&self).await })
     }

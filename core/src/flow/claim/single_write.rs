@@ -278,7 +278,7 @@ pub(in crate::flow) fn traceable<'a>(subject: &Subject<'a>) -> Option<&'a Messag
 /// Subtracts `amount` from `counter`, and returns whether it was above zero.
 fn count_down(counter: &AtomicUsize, amount: usize) -> bool {
     let subtract = |left: usize| (left > 0).then(|| left.saturating_sub(amount));
-    counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract).is_ok()
+    counter.try_update(Ordering::Relaxed, Ordering::Relaxed, subtract).is_ok()
 }
 
 fn provisional_claim(request: ClaimRequest, response: &LookupResponse) -> Claim {

@@ -210,7 +210,7 @@ impl Identifier {
     fn may_warn(&self) -> bool {
         let now = self.clock.monotonic().as_secs();
         let next = |from| (now >= from).then_some(now + 60);
-        self.next_warning_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
+        self.next_warning_at.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }
 
     /// Warns only once, because the setting is right if each event has something unique.

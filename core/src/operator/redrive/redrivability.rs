@@ -98,7 +98,7 @@ impl Redrivability {
             (DeadLetterKind::Operation, Some((key, record))) => {
                 // A dead letter of an unknown generation is listed under the ID of its queue entry.
                 let entry_ids = [entry_id(key).to_string(), sent_entry_id(key).to_string()];
-                let id = Some(&*dead_letter.id).filter(|_| !entry_ids.contains(&dead_letter.id));
+                let id = (!entry_ids.contains(&dead_letter.id)).then_some(&*dead_letter.id);
                 match decide_operation(key, id, record) {
                     RedriveDecision::Run(_) => Self::Ready,
                     RedriveDecision::AlreadyCompleted if is_known_to_match(dead_letter, record) => {

@@ -55,7 +55,7 @@ impl SoftLimit {
     }
 
     pub(super) fn count_written(&self, bytes: u64) {
-        let _ = self.late_bytes.fetch_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
+        let _ = self.late_bytes.try_update(Relaxed, Relaxed, |left| Some(left.saturating_sub(bytes)));
     }
 
     pub(super) fn allow(&self, bytes: u64) {

@@ -73,7 +73,7 @@ impl LocalState {
     /// Returns the statistics that the last poll has found, unless the next poll is overdue.
     pub(crate) fn polled_counts(&self) -> Option<Arc<[Counts]>> {
         let Read { snapshot, ended: (clock, at), .. } = self.0.poll.last.borrow().clone()?;
-        Some(Arc::clone(&snapshot?.counts)).filter(|_| clock.monotonic() < at + 2 * POLL_INTERVAL)
+        (clock.monotonic() < at + 2 * POLL_INTERVAL).then_some(Arc::clone(&snapshot?.counts))
     }
 }
 

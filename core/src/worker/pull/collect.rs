@@ -193,7 +193,7 @@ impl PullCollector {
             let results =
                 with_timeout(&SystemClock, deadline / 2, self.client.extend(receipts, deadline)).await;
             if per_entry(results, receipts.len()).iter().any(Result::is_err) {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
         }
     }

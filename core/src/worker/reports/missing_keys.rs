@@ -29,7 +29,7 @@ impl MissingKeys {
         let next = |count: u32| {
             (count != SATISFIED).then(|| if is_ordered { SATISFIED } else { SAMPLE.min(count + 1) })
         };
-        let Ok(earlier) = self.unordered.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next) else {
+        let Ok(earlier) = self.unordered.try_update(Ordering::Relaxed, Ordering::Relaxed, next) else {
             return;
         };
         let issue = self.health.issue(IssueKind::NoOrderingKeys);

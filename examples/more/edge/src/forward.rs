@@ -134,7 +134,7 @@ fn ends_with_newline(path: &Path) -> io::Result<bool> {
     file.seek(SeekFrom::End(-1))?;
     let mut last = [0];
     file.read_exact(&mut last)?;
-    Ok(last == [b'\n'])
+    Ok(last == *b"\n")
 }
 
 /// Syncs a file's directory, so that a new file's directory entry also survives a power loss.

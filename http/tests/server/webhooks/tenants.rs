@@ -162,7 +162,7 @@ async fn failed_lookup_is_repeated_and_then_counted_as_lost_unless_the_sender_re
     let _recording = metrics::set_default_local_recorder(&recorder);
     let name = |webhook: &einmal_http::webhook::Webhook<'_>| webhook.uri.path().get(1..).map(str::to_owned);
     let builder = WebhookReceiver::per_tenant("shops", name, |shop| async move {
-        if FAILURES.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if FAILURES.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err("the database is down".into());
         }
         Ok(Some(Provider::github([format!("{shop}-secret")])?.comes_back(shop == "retries")))

@@ -115,7 +115,7 @@ impl Limit {
         }
         let cost = if call_time < SLOW_CALL && !is_costly { 1 } else { MAX_FRUITLESS };
         let count = |fruitless: u32| (fruitless < MAX_FRUITLESS).then_some(fruitless + cost);
-        let may_begin = self.fruitless.fetch_update(Relaxed, Relaxed, count).is_ok();
+        let may_begin = self.fruitless.try_update(Relaxed, Relaxed, count).is_ok();
         if may_begin {
             *pause_ends_at = now.saturating_add(call_time.saturating_mul(PAUSE_IN_CALLS).max(MIN_PAUSE));
         }

@@ -71,7 +71,7 @@ impl Failures {
         let first_of = |min: usize, belongs: &dyn Fn(&Failure) -> bool| {
             let mut earlier = self.recent.iter().filter(|old| belongs(old));
             let count = earlier.clone().count() + 1;
-            Some((earlier.next()?, count as u64)).filter(|_| count >= min)
+            (count >= min).then_some((earlier.next()?, count as u64))
         };
         let burst = first_of(BURST, &|old| old.at + PERIOD >= new.at)
             .filter(|(first, count)| count * SHARE >= count + new.successes.saturating_sub(first.successes));

@@ -33,7 +33,7 @@ impl Backlog<'_> {
         offer: fn(&mut InFlight) -> bool,
     ) -> Infallible {
         if !self.can_offload {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         self.clock.sleep(delay).await;
         loop {
@@ -52,7 +52,7 @@ impl Backlog<'_> {
         delays_others: &AtomicBool,
     ) -> Infallible {
         let Some(blocked) = shared.blocked_partitions.as_ref().filter(|_| !head.is_queued()) else {
-            return self.offload_after(OFFLOAD_AFTER, deliveries, InFlight::offload).await;
+            self.offload_after(OFFLOAD_AFTER, deliveries, InFlight::offload).await
         };
         self.clock.sleep(OFFLOAD_AFTER).await;
         let key = key_hash(&head.delivery);

@@ -84,7 +84,7 @@ impl Permit {
             return self.usage.had_long_run.store(elapsed > LONG_RUN, Relaxed);
         }
         let update = |earned: usize| Some(if has_succeeded { earned.saturating_add(1) } else { earned / 2 });
-        let _ = self.usage.earned.fetch_update(Relaxed, Relaxed, update);
+        let _ = self.usage.earned.try_update(Relaxed, Relaxed, update);
     }
 }
 

@@ -188,7 +188,7 @@ impl Hook for LosesReplies {
         if contains("INSERT INTO ledger") {
             self.has_booked.store(true, SeqCst);
         } else if contains("COMMIT") && self.has_booked.swap(false, SeqCst) {
-            let taken = self.remaining.fetch_update(SeqCst, SeqCst, |remaining| remaining.checked_sub(1));
+            let taken = self.remaining.try_update(SeqCst, SeqCst, |remaining| remaining.checked_sub(1));
             self.loses_reply.fetch_or(taken.is_ok(), SeqCst);
         }
         Action::Forward
