@@ -387,7 +387,9 @@ impl PostgresStore {
 #[deny(clippy::missing_trait_methods)]
 impl DedupStore for PostgresStore {
     fn capabilities(&self) -> Capabilities {
-        let capabilities = Capabilities::new("postgres", self.inner.limits.result_bytes);
+        let mut capabilities = Capabilities::new("postgres", self.inner.limits.result_bytes);
+        // A pooler shares its server connections with the application.
+        capabilities.__private_has_own_connections = !self.inner.connections.pooler;
         capabilities.durable(true).shared(true).transactional(true).steady_clock(false)
     }
 

@@ -30,6 +30,10 @@ pub struct Capabilities {
     /// Whether leases and records are safe from expiring early when a wall clock jumps. `false` for stores that use
     /// their server's clock.
     pub steady_clock: bool,
+    /// For `einmal-postgres`: whether the store reaches its server on connections for which no transaction of the
+    /// application competes. A transactional step then calls the store while its transaction begins.
+    #[doc(hidden)]
+    pub __private_has_own_connections: bool,
 }
 
 impl Capabilities {
@@ -44,6 +48,7 @@ impl Capabilities {
             max_value,
             counts_keys: true,
             steady_clock: true,
+            __private_has_own_connections: false,
         }
     }
 

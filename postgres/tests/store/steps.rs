@@ -79,6 +79,15 @@ async fn concurrent_writes_through_a_pooler_get_their_own_responses() {
 }
 
 #[tokio::test]
+async fn step_may_begin_early_only_without_a_pooler() {
+    let Some(pooler) = Pooler::start("step_may_begin_early_only_without_a_pooler", "").await else { return };
+    let Some(schema) = Schema::create().await else { return };
+    assert!(schema.store().await.capabilities().__private_has_own_connections);
+    let pooled = PostgresStore::connect(schema.config_at(&pooler.address).build().unwrap()).await.unwrap();
+    assert!(!pooled.capabilities().__private_has_own_connections);
+}
+
+#[tokio::test]
 async fn write_waits_for_an_uncommitted_takeover_and_is_then_refused() {
     let Some(schema) = Schema::create().await else { return };
     let (store, taker, observer) = (schema.store().await, schema.client().await, schema.client().await);

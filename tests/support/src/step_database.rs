@@ -47,6 +47,8 @@ pub struct State {
     pub rows: BTreeMap<String, StepRow>,
     pub fault: Option<Fault>,
     pub flaw: Option<Flaw>,
+    /// The number of calls of `begin`.
+    pub begins: usize,
     locks: BTreeMap<String, Arc<tokio::sync::Mutex<()>>>,
 }
 
@@ -63,6 +65,10 @@ impl MemoryDatabase {
 
     pub fn count(&self, entry: &str) -> usize {
         self.state().ledger.iter().filter(|written| *written == entry).count()
+    }
+
+    pub fn open_transactions(&self) -> usize {
+        self.state().locks.values().filter(|lock| lock.try_lock().is_err()).count()
     }
 
     fn has(&self, flaw: Flaw) -> bool {
@@ -84,6 +90,7 @@ impl StepDatabase for MemoryDatabase {
     type Tx = Box<MemoryTx>;
 
     async fn begin(&self, row: &StepRow) -> Result<(Self::Tx, Vec<u8>), Failure> {
+        self.state().begins += 1;
         self.pass(&[Fault::BeginFails, Fault::BeginHangs]).await?;
         let read = || self.state().rows.get(&row.id).map(|row| row.value.clone());
         let early = read();

@@ -54,17 +54,29 @@ impl<'a> Call<'a> {
     /// Reserves `name`, and looks up what is recorded for it.
     pub(super) fn open(steps: &'a Steps, name: &'a str) -> Pending<'a, Self> {
         Box::pin(async move {
-            let mut call =
-                Self { steps, name, holds_name: false, entry: None, has_recorded_start: false, doubts: None };
-            call.reserve_name()?;
-            call.read().await?;
-            call.entry = call.look_up()?;
-            // An earlier call under this claim was dropped during its write.
-            if let Some(entry) = call.entry.clone().filter(|entry| !entry.is_durable) {
-                call.write(entry.state, entry.result).await?;
-            }
+            let mut call = Self::reserve(steps, name)?;
+            call.load().await?;
             Ok(call)
         })
+    }
+
+    /// The first half of [`open`](Self::open), which does not call the store.
+    pub(super) fn reserve(steps: &'a Steps, name: &'a str) -> Result<Self, StepError> {
+        let mut call =
+            Self { steps, name, holds_name: false, entry: None, has_recorded_start: false, doubts: None };
+        call.reserve_name()?;
+        Ok(call)
+    }
+
+    /// The second half of [`open`](Self::open).
+    pub(super) async fn load(&mut self) -> Result<(), StepError> {
+        self.read().await?;
+        self.entry = self.look_up()?;
+        // An earlier call under this claim was dropped during its write.
+        if let Some(entry) = self.entry.clone().filter(|entry| !entry.is_durable) {
+            self.write(entry.state, entry.result).await?;
+        }
+        Ok(())
     }
 
     fn reserve_name(&mut self) -> Result<(), StepError> {
@@ -166,6 +178,10 @@ impl<'a> Call<'a> {
 
     fn state(&self) -> Option<StepState> {
         self.entry.as_ref().map(|entry| entry.state)
+    }
+
+    pub(super) const fn is_new(&self) -> bool {
+        self.entry.is_none()
     }
 
     pub(super) fn is_done(&self) -> bool {

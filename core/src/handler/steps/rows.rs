@@ -17,7 +17,7 @@ const HORIZON_INTERVAL: Duration = Duration::from_secs(600);
 /// Ends what the store has for an unfinished step, once it has met an error that its message may have caused.
 pub(super) const SUSPECT: &[u8] = b"suspect";
 
-/// One try of a step. The store has it from before the transaction begins until the result is known.
+/// One try of a step. The store has it from before the step's function runs until the result is known.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Start {
     pub(super) nonce: u64,

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The row alone prevents a second write. The start in the store says that a row may exist, so that a purged row is not
-//! mistaken for a rollback. The start is withdrawn when no commit was sent.
+//! mistaken for a rollback. The start is withdrawn when no commit was sent. Where it is safe, the row is inserted
+//! [while the start is stored](early).
 //!
 //! Steps purge the table themselves, because only they know the database, and a program may have no worker.
 //!
@@ -19,6 +20,8 @@
 //! Invariant: After `begin`, an error that the message can cause counts as an attempt from its second occurrence. The
 //! first is remembered in the store, because the retry may run on another replica.
 //! Tested by `error_that_a_message_causes_counts_from_its_second_occurrence`.
+
+mod early;
 
 use std::error::Error;
 use std::panic::AssertUnwindSafe;
@@ -82,14 +85,20 @@ pub(super) fn run<'a>(
     session: Box<dyn Session + 'a>,
 ) -> BoxFuture<'a, Result<Call<'a>, StepError>> {
     Box::pin(async move {
-        let call = Call::open(steps, name).await?;
-        if call.is_done() {
-            return Ok(call);
+        let mut call = Call::reserve(steps, name)?;
+        let begins_early = early::is_allowed(steps, &call)?;
+        if !begins_early {
+            call.load().await?;
+            if call.is_done() {
+                return Ok(call);
+            }
         }
         let mut step = Transaction::new(steps, call, session).await?;
-        let result = match step.find_interrupted().await? {
-            Some(result) => result,
-            None => step.execute().await?,
+        let begun = if begins_early { step.load_and_begin().await? } else { None };
+        let result = match begun {
+            Some(begun) => step.execute(begun).await?,
+            None if step.call.is_done() => return Ok(step.call),
+            None => step.resume().await?,
         };
         step.call.record_result(Ok(result)).await?;
         if step.id.as_str() < PURGES_BELOW
@@ -155,6 +164,9 @@ impl Limits {
     }
 }
 
+/// The response to [`Session::begin`].
+type Begun = Result<Vec<u8>, Failure>;
+
 enum Prepared {
     /// The row has the result of an earlier run.
     Found(Vec<u8>),
@@ -205,8 +217,34 @@ impl<'a> Transaction<'a> {
             idle: policy.time_limit(),
         };
         let start = Start { nonce: rand::random(), at, expires_at: at.after(retention) };
-        let is_suspect = call.stored().ends_with(rows::SUSPECT);
-        Ok(Self { steps, call, session, store, limits, id, start, is_suspect })
+        Ok(Self { steps, call, session, store, limits, id, start, is_suspect: false })
+    }
+
+    /// Loads the call. If the step is new, this also stores its start and begins its transaction.
+    async fn load_and_begin(&mut self) -> Result<Option<Begun>, StepError> {
+        let row = self.row(None);
+        let value = Bytes::from(rows::encode(&self.start));
+        let call = &mut self.call;
+        let start: BoxFuture<'_, Result<bool, StepError>> = Box::pin(async move {
+            call.load().await?;
+            if !call.is_new() {
+                return Ok(false);
+            }
+            call.write(StepState::Started, value).await.map(|()| true)
+        });
+        early::begin_during(start, &mut *self.session, &self.limits, &row).await
+    }
+
+    /// Continues from what the loaded call has stored, which may be nothing.
+    async fn resume(&mut self) -> Result<Vec<u8>, StepError> {
+        self.is_suspect = self.call.stored().ends_with(rows::SUSPECT);
+        if let Some(result) = self.find_interrupted().await? {
+            return Ok(result);
+        }
+        self.record(StepState::Started).await?;
+        let row = self.row(None);
+        let begun = self.limits.apply(self.session.begin(&row)).await;
+        self.execute(begun).await
     }
 
     /// Returns the result of an interrupted try if that has committed, and `None` if it certainly has not.
@@ -231,9 +269,9 @@ impl<'a> Transaction<'a> {
         Ok(None)
     }
 
-    async fn execute(&mut self) -> Result<Vec<u8>, StepError> {
-        self.record(StepState::Started).await?;
-        match self.prepare().await {
+    /// Runs a try whose start is stored.
+    async fn execute(&mut self, begun: Begun) -> Result<Vec<u8>, StepError> {
+        match self.prepare(begun).await {
             Ok(Prepared::Found(result)) => Ok(result),
             Ok(Prepared::Ran(result)) => self.commit(&result).await.map(|()| result),
             Err(error) => {
@@ -282,9 +320,9 @@ impl<'a> Transaction<'a> {
         self.classify(error, !matches!(response, Some(Ok(()))))
     }
 
-    /// Does everything that precedes the commit.
-    async fn prepare(&mut self) -> Result<Prepared, StepError> {
-        let mut content = self.begin::<Content>(self.row(None)).await?;
+    /// Does everything between the begin and the commit.
+    async fn prepare(&mut self, begun: Begun) -> Result<Prepared, StepError> {
+        let mut content: Content = self.decode(begun)?;
         let mut obsolete = None;
         while content.start != self.start && Some(content.start) != obsolete {
             // The store may share its pool with the database, so it is not called during the transaction.
@@ -385,8 +423,12 @@ impl<'a> Transaction<'a> {
     }
 
     async fn begin<T: DeserializeOwned>(&mut self, row: StepRow) -> Result<T, StepError> {
-        let value = self.limits.apply(self.session.begin(&row)).await;
-        rows::decode(&value.map_err(|failure| self.unavailable(failure.chain()))?).ok_or_else(|| {
+        let begun = self.limits.apply(self.session.begin(&row)).await;
+        self.decode(begun)
+    }
+
+    fn decode<T: DeserializeOwned>(&self, begun: Begun) -> Result<T, StepError> {
+        rows::decode(&begun.map_err(|failure| self.unavailable(failure.chain()))?).ok_or_else(|| {
             self.call.park("has a row in an unknown format: upgrade this worker, and redrive the message")
         })
     }

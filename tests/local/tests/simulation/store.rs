@@ -86,7 +86,9 @@ impl Hooks for Connection {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.world.store.capabilities().shared(true)
+        let mut capabilities = self.world.store.capabilities().shared(true);
+        capabilities.__private_has_own_connections = self.world.scenario.begins_steps_early;
+        capabilities
     }
 
     fn local_state(&self) -> Option<&LocalState> {

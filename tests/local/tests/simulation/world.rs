@@ -38,6 +38,8 @@ pub(crate) struct Scenario {
     pub(crate) has_batch_handler: bool,
     pub(crate) has_outbox: bool,
     pub(crate) rebuilds: bool,
+    /// Whether a transactional step begins its transaction during its calls to the store.
+    pub(crate) begins_steps_early: bool,
     pub(crate) has_format: bool,
     pub(crate) has_expiry: bool,
     /// Whether some records are skipped: by the format if there is one, and otherwise as tombstones.
@@ -127,6 +129,7 @@ impl World {
             has_expiry: seed % 11 >= 8,
             has_skips: seed % 19 >= 6,
             rebuilds: seed % 5 == 2,
+            begins_steps_early: seed % 17 >= 6,
             has_format: matches!(seed % 7, 1 | 3 | 6),
             inbox,
             retries,

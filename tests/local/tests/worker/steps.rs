@@ -2,6 +2,7 @@
 
 mod batches;
 mod doubts;
+mod early_begin;
 mod interruptions;
 mod refusals;
 mod reruns;
