@@ -178,8 +178,7 @@ impl SettleArguments {
     /// Returns the parameters as text, which every client can send.
     pub(crate) fn text_params(&self) -> [String; 12] {
         use text_array as array;
-        let bytes =
-            |all: &[Option<Vec<u8>>]| array(all.iter().map(|bytes| bytes.as_deref().map(bytea_literal)));
+        let bytes = |all: &[Option<Vec<u8>>]| bytea_array_literal(all.iter().map(Option::as_ref));
         [
             bytes(&self.keys),
             bytes(&self.tokens),
@@ -199,15 +198,45 @@ impl SettleArguments {
 
 /// Formats an array literal.
 pub(crate) fn text_array(items: impl Iterator<Item = Option<impl ToString>>) -> String {
-    let items: Vec<_> =
-        items.map(|item| item.map_or_else(|| "NULL".to_owned(), |item| item.to_string())).collect();
-    format!("{{{}}}", items.join(","))
+    array_literal(items, |text, item| text.push_str(&item.to_string()))
+}
+
+/// Formats a literal of the type `bytea[]`, without a string for each element.
+pub(crate) fn bytea_array_literal(items: impl Iterator<Item = Option<impl AsRef<[u8]>>>) -> String {
+    array_literal(items, |text, bytes| push_bytea(text, bytes.as_ref()))
+}
+
+fn array_literal<T>(items: impl Iterator<Item = Option<T>>, push: impl Fn(&mut String, T)) -> String {
+    let mut text = String::from("{");
+    for (index, item) in items.enumerate() {
+        if index > 0 {
+            text.push(',');
+        }
+        match item {
+            Some(item) => push(&mut text, item),
+            None => text.push_str("NULL"),
+        }
+    }
+    text.push('}');
+    text
 }
 
 /// Formats bytes as an element of a [`text_array`].
 pub(crate) fn bytea_literal(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    r"\\x".chars().chain(digits.filter_map(|digit| char::from_digit(digit.into(), 16))).collect()
+    let mut text = String::new();
+    push_bytea(&mut text, bytes);
+    text
+}
+
+fn push_bytea(text: &mut String, bytes: &[u8]) {
+    const PREFIX: &str = r"\\x";
+    let digit = |value: u8| char::from(if value < 10 { b'0' + value } else { b'a' - 10 + value });
+    text.reserve(PREFIX.len() + 2 * bytes.len());
+    text.push_str(PREFIX);
+    for byte in bytes {
+        text.push(digit(byte >> 4));
+        text.push(digit(byte & 15));
+    }
 }
 
 /// Decodes one row of the SQL function `settle`. `sql/3_settle.sql` lists the response codes.
@@ -235,4 +264,17 @@ fn decode_response(row: &Row) -> Option<SettleAnswer> {
         }
     };
     Some(SettleAnswer::Applied(standing))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn array_literals_have_the_text_format_of_postgresql() {
+        let items = [Some(vec![0x09_u8, 0xaf, 0xf0]), None, Some(Vec::new())];
+        assert_eq!(bytea_array_literal(items.into_iter()), r"{\\x09aff0,NULL,\\x}");
+        assert_eq!(text_array([None, Some(-1), Some(2)].into_iter()), "{NULL,-1,2}");
+        assert_eq!(text_array(std::iter::empty::<Option<i64>>()), "{}");
+    }
 }

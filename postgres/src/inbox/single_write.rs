@@ -33,7 +33,7 @@ use crate::begin::TimeLimits;
 use crate::error::is_contended;
 use crate::handler_error::with_role_remedy;
 use crate::isolation::Isolation;
-use crate::settle::{bytea_literal, text_array};
+use crate::settle::{bytea_array_literal, bytea_literal, text_array};
 use crate::single_write::arguments::{FinishArguments, InsertArguments};
 use crate::single_write::sql::NOT_PRIMARY;
 use crate::single_write::{self, claim, lookup};
@@ -155,7 +155,7 @@ impl<P: TxPool> Inbox<P> {
     async fn finish_and_commit(&self, tx: P::Tx, finish: Finish<'_>) -> Result<(), Refusal> {
         let mut tx = self.hold(tx);
         if !finish.unused.is_empty() {
-            let keys = text_array(finish.unused.iter().map(|claim| Some(bytea_literal(&claim.key.encode()))));
+            let keys = bytea_array_literal(finish.unused.iter().map(|claim| Some(claim.key.encode())));
             P::execute(&mut tx, &self.sql.delete_unused, &[keys]).await.map_err(Refusal::from_check::<P>)?;
         }
         let committed = match self.commit_in_one_request(&mut tx, finish).await? {
@@ -261,7 +261,7 @@ fn insert_params(arguments: &InsertArguments<'_>) -> Vec<String> {
 }
 
 fn nullable_bytea_array(items: &[Option<Vec<u8>>]) -> String {
-    text_array(items.iter().map(|bytes| bytes.as_deref().map(bytea_literal)))
+    bytea_array_literal(items.iter().map(Option::as_ref))
 }
 
 /// Formats bytes as a parameter, which has one backslash less than an array element.

@@ -6,7 +6,7 @@
 
 use super::IS_OPEN;
 use super::begin::{LIMIT_PARAMS, SET_LIMITS};
-use crate::settle::{bytea_literal, text_array};
+use crate::settle::bytea_array_literal;
 use crate::single_write::Statements;
 use crate::store::StoreInner;
 
@@ -94,7 +94,7 @@ impl TextStatements {
 }
 
 pub(super) fn bytea_array(items: &[impl AsRef<[u8]>]) -> String {
-    text_array(items.iter().map(|bytes| Some(bytea_literal(bytes.as_ref()))))
+    bytea_array_literal(items.iter().map(Some))
 }
 
 /// Casts the parameters of `sql`, at most nine, from text to `types`, and adds `offset` to their numbers.

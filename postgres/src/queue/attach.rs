@@ -9,7 +9,7 @@ use crate::config::Names;
 use crate::durability::{COMMIT_LEVEL, preserve_commit_level};
 use crate::pool::Param;
 use crate::record::micros;
-use crate::settle::{bytea_literal, text_array};
+use crate::settle::{bytea_array_literal, text_array};
 use crate::store::StoreInner;
 
 /// Inserts one entry without a delay, which is what most handlers send. With a `@FROM` clause, it inserts the entry
@@ -149,7 +149,7 @@ impl<'a> AttachArguments<'a> {
 
     pub(crate) fn text_params(&self) -> [String; 10] {
         let quoted = |name: &&str| Some(format!("\"{}\"", name.replace('\\', r"\\").replace('"', "\\\"")));
-        let bytes = |all: &[&[u8]]| text_array(all.iter().map(|bytes| Some(bytea_literal(bytes))));
+        let bytes = |all: &[&[u8]]| bytea_array_literal(all.iter().map(Some));
         [
             text_array(self.queues.iter().map(quoted)),
             bytes(&self.ids),
