@@ -204,12 +204,16 @@ impl<'a> QueueSource<'a> {
             let permits = timeout(&*store.clock, SWEEP_INTERVAL, worker.reserve_many(MAX_BATCH))
                 .await
                 .and_then(Result::ok);
+            let began = store.clock.monotonic();
             let batch = match self.role {
                 Role::Jobs if is_pooled => self.take_jobs(&mut demand, &mut share, permits.is_some()).await,
                 _ if permits.is_none() => continue,
                 Role::Consumer if is_pooled => self.take_stored(&demand, &mut share).await,
                 _ => self.take_from_shards().await.map(|batch| Some(batch.into())),
             };
+            if matches!(batch, Ok(Some(_))) {
+                demand.record_take(began);
+            }
             let batch = match (batch, self.gate) {
                 (Ok(Some(batch)), Some(gate)) => Box::pin(self.hold_back(gate, batch)).await,
                 (batch, _) => batch,

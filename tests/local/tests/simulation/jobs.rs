@@ -1,6 +1,8 @@
 //! Checks that job workers share their queue: no worker idles while a job that it could run is due, and jobs that
 //! merely wait hold up no others.
 
+mod slow_takes;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -1,6 +1,10 @@
 //! Decides how many entries a member of a pool takes: one for each handler that could start now, and a prefetch that
 //! hides the store's latency while jobs are quick.
 //!
+//! If takes are slow, as when each waits for a sync that the server makes once a second, their size limits the rate.
+//! The worker then briefly lets its jobs finish before the next take, which it would otherwise spend on the first free
+//! slot, and doubles the prefetch.
+//!
 //! Invariant: Any worker with a free slot takes the next due job.
 //! Tested by `no_job_worker_idles_while_a_job_that_it_can_run_is_due`.
 
@@ -19,11 +23,17 @@ const MAX_SLOT_WAIT: Duration = Duration::from_millis(500);
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long before its admission an entry is taken, so that the store's latency does not lower a rate limit.
 const LEAD_TIME: Duration = Duration::from_millis(50);
+/// A take is slow if it outlasts the work that a worker usually prefetches.
+const SLOW_TAKE: Duration = Duration::from_millis(250);
+/// How often the slots are checked while the next take lingers. The end of a handler sends no notification.
+const LINGER_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(super) struct Demand<'a> {
     shared: &'a Shared,
     taken: &'a TakenEntries,
     sweep_at: Duration,
+    /// Until when the next take may wait for more free slots. It is set only if the last take was slow.
+    linger_until: Option<Duration>,
     /// The entries that have served as probes of the open circuit breaker.
     probed: BTreeSet<u64>,
 }
@@ -44,7 +54,18 @@ pub(super) enum Need {
 
 impl<'a> Demand<'a> {
     pub(super) const fn new(shared: &'a Shared, taken: &'a TakenEntries) -> Self {
-        Self { shared, taken, sweep_at: Duration::ZERO, probed: BTreeSet::new() }
+        Self { shared, taken, sweep_at: Duration::ZERO, linger_until: None, probed: BTreeSet::new() }
+    }
+
+    /// Records that a take has returned. Call it before the entries can start.
+    pub(super) fn record_take(&mut self, began: Duration) {
+        let now = self.shared.flow.clock.monotonic();
+        let took = now.saturating_sub(began);
+        self.linger_until = (took >= SLOW_TAKE).then(|| now + MAX_SLOT_WAIT.min(took / 2));
+        if self.linger_until.is_some() {
+            // This opens a new window. The old one has expired, so the next starts would be discarded with it.
+            self.taken.pace(now);
+        }
     }
 
     /// Withdraws the entries that did not start promptly. Decoding does not count, because every worker would repeat
@@ -77,9 +98,18 @@ impl<'a> Demand<'a> {
                 return Need::Probe;
             }
         } else {
+            let busy = handlers.saturating_sub(free);
+            // A few long jobs must not delay every take.
+            let is_working = unstarted >= per_slot || busy > handlers / 4;
+            if is_working && self.linger_until.is_some_and(|until| now < until) {
+                return Need::Time(LINGER_CHECK_INTERVAL);
+            }
             // Only starts beyond those that still occupy a slot show that jobs are quick.
-            let busy = handlers.saturating_sub(free).max(1);
-            let prefetch = recent_starts.saturating_sub(busy.saturating_mul(per_slot));
+            let quick_starts = |busy: usize| recent_starts.saturating_sub(busy.saturating_mul(per_slot));
+            let prefetch = match self.linger_until {
+                Some(_) => quick_starts(busy).saturating_mul(2),
+                None => quick_starts(busy.max(1)),
+            };
             let missing = startable.saturating_add(prefetch).saturating_sub(unstarted);
             // The prefetch is refilled when half of it is used, because each call has a fixed cost.
             if missing > prefetch / 2 || missing >= MAX_BATCH {
