@@ -8,9 +8,10 @@ pub mod figures;
 pub mod kafka;
 pub mod level;
 #[cfg(feature = "postgres")]
+pub mod network;
+#[cfg(feature = "postgres")]
 pub mod postgres;
 pub mod process;
-pub mod pull;
 pub mod tracker;
 
 use std::path::{Path, PathBuf};

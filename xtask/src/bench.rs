@@ -22,10 +22,9 @@ pub(crate) enum Task {
     /// A RabbitMQ worker, compared with bare lapin loops.
     /// Options: --subjects, --prefetch.
     Amqp(BenchArgs),
-    /// A NATS JetStream worker, compared with a bare async-nats loop.
-    Nats(BenchArgs),
-    /// An SQS worker on ElasticMQ, compared with bare loops on the SDK's client.
-    Sqs(BenchArgs),
+    /// Each way in, from Kafka to a redrive, compared with a hand-written program.
+    /// Options: --ways, --inputs, --rounds, --messages.
+    Ways(BenchArgs),
     /// A service on Kafka, in each order and inbox mode, compared with hand-written loops.
     #[command(alias = "inbox")]
     Service(BenchArgs),
@@ -71,11 +70,9 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         }
         Task::Kafka(BenchArgs { args }) => run_benchmark(root, "kafka_throughput", &[], &[Kafka], args),
         Task::Amqp(BenchArgs { args }) => run_benchmark(root, "amqp_throughput", &[], &[RabbitMq], args),
-        Task::Nats(BenchArgs { args }) => {
-            run_benchmark(root, "nats_throughput", &[NO_DEFAULT_FEATURES, "--features=nats"], &[], args)
-        }
-        Task::Sqs(BenchArgs { args }) => {
-            run_benchmark(root, "sqs_throughput", &[NO_DEFAULT_FEATURES, "--features=sqs"], &[Sqs], args)
+        Task::Ways(BenchArgs { args }) => {
+            let features = [NO_DEFAULT_FEATURES, "--features=ways"];
+            run_benchmark(root, "ways", &features, &[Kafka, RabbitMq, Sqs], args)
         }
         Task::Service(BenchArgs { args }) => {
             let counts = args.iter().any(|arg| arg == "--allocations");
@@ -179,7 +176,7 @@ fn build_revision(root: &Path, revision: &str) -> Result<PathBuf> {
     Ok(programs)
 }
 
-/// Runs clippy on the benchmarks. The root workspace lints `nats`, `sqs` and `soak`, as part of `bench/smoke`.
+/// Runs clippy on the benchmarks. The root workspace lints `service`, `soak` and `ways`, as part of `bench/smoke`.
 pub(crate) fn lints(root: &Path) -> Result<()> {
     let mut command = cargo_bench(root, "clippy");
     command.args(["--locked", "--all-targets"]);

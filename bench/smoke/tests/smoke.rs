@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use einmal_bench::level::Peaks;
-use einmal_services::{Service, address_or_skip};
+use einmal_services::{Service, address_or_skip, mariadb, mosquitto, nats};
 
 #[test]
 fn quick_benchmark_prints_its_table() {
@@ -21,26 +21,19 @@ fn quick_benchmark_prints_its_table() {
     assert!(String::from_utf8_lossy(&output.stdout).contains("| layer on fjall"));
 }
 
-fn assert_prints_its_table(program: &str) {
-    let args =
-        ["--rounds=1", "--messages=50", "--subjects=bare,memory", "--dir", env!("CARGO_TARGET_TMPDIR")];
-    let output = Command::new(program).args(args).output().unwrap();
+#[test]
+fn every_way_in_passes_its_checks() {
+    let has_brokers = [Service::Kafka, Service::RabbitMq, Service::Sqs]
+        .into_iter()
+        .all(|service| address_or_skip(service, "every_way_in_passes_its_checks").is_some());
+    let programs = [mariadb::program_or_skip, mosquitto::program_or_skip, nats::program_or_skip];
+    if !has_brokers || programs.iter().any(|program| program().is_none()) {
+        return;
+    }
+    let args = ["--rounds=1", "--messages=50", "--inputs=hot-keys", "--dir", env!("CARGO_TARGET_TMPDIR")];
+    let output = Command::new(env!("CARGO_BIN_EXE_ways")).args(args).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert!(String::from_utf8_lossy(&output.stdout).contains("| Einmal, memory"));
-}
-
-#[test]
-fn nats_benchmark_prints_its_table() {
-    if einmal_services::nats::program_or_skip().is_some() {
-        assert_prints_its_table(env!("CARGO_BIN_EXE_nats_throughput"));
-    }
-}
-
-#[test]
-fn sqs_benchmark_prints_its_table() {
-    if address_or_skip(Service::Sqs, "sqs_benchmark_prints_its_table").is_some() {
-        assert_prints_its_table(env!("CARGO_BIN_EXE_sqs_throughput"));
-    }
+    assert!(String::from_utf8_lossy(&output.stdout).contains("| Redrive |"));
 }
 
 #[test]

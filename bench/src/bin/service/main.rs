@@ -12,7 +12,6 @@ mod counters;
 mod hand_sqlx;
 mod hand_written;
 mod idle;
-mod network;
 mod payment;
 mod rig;
 mod run;

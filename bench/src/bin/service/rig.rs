@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use einmal_bench::kafka;
+use einmal_bench::network::Network;
 use einmal_bench::postgres::Server;
 use einmal_services::postgres::drop_schema_sql;
 use einmal_services::{Service, mariadb, which};
 use sqlx::{Connection, MySqlConnection};
 use tokio::runtime::Runtime;
 
-use crate::network::Network;
 use crate::payment::Load;
 use crate::run::{MARK, Run, Usage};
 use crate::subject::{Subject, Work};

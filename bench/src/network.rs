@@ -11,28 +11,36 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use einmal_bench::now;
 use einmal_services::Url;
 
+use crate::now;
+
 /// The counts are the sums over all databases.
-pub(crate) struct Network {
+#[derive(Debug)]
+pub struct Network {
     delay: Duration,
     round_trips: AtomicU64,
     connections: AtomicU32,
 }
 
 impl Network {
-    pub(crate) fn new(delay: Duration) -> Arc<Self> {
+    /// Creates a network that adds `delay` to each round trip.
+    #[must_use]
+    pub fn new(delay: Duration) -> Arc<Self> {
         Arc::new(Self { delay, round_trips: 0.into(), connections: 0.into() })
     }
 
     /// Returns the round trips so far and the open connections, or `None` if there is no proxy.
-    pub(crate) fn counts(&self) -> Option<(u64, u32)> {
+    #[must_use]
+    pub fn counts(&self) -> Option<(u64, u32)> {
         (!self.delay.is_zero()).then(|| (self.round_trips.load(SeqCst), self.connections.load(SeqCst)))
     }
 
     /// Returns the URL of a proxy for the local server at `url`. Without a delay, it returns `url`.
-    pub(crate) fn proxy(self: &Arc<Self>, url: String) -> Result<String> {
+    ///
+    /// # Errors
+    /// Fails if the URL has no port, or the proxy cannot listen.
+    pub fn proxy(self: &Arc<Self>, url: String) -> Result<String> {
         if self.delay.is_zero() {
             return Ok(url);
         }
