@@ -33,6 +33,7 @@ use std::sync::{Arc, OnceLock};
 
 use self::admission::control;
 use self::claim::single_write;
+use self::execution::batch::outage::TotalOutage;
 use self::execution::batch::searches::Searches;
 use self::execution::rebuild;
 use self::execution::replay::ReplayGuard;
@@ -120,6 +121,7 @@ pub(crate) struct Flow {
 pub(crate) struct BatchState {
     /// Whether the user expects batches of a certain size.
     pub(crate) has_chosen_size: bool,
+    pub(crate) outage: TotalOutage,
     pub(crate) searches: Searches,
     pub(crate) window: Window,
 }

@@ -103,6 +103,10 @@ pub(super) async fn settle_or_wait(
         Disposition::Later { why: Later::InProgress, retry_after } if key_released.is_some() => {
             (Cause::LocalDuplicate, Later::InProgress, retry_after)
         }
+        Disposition::Later { why: why @ (Later::NotYet | Later::Failed), retry_after } => {
+            let delay = flow.batches.outage.align(retry_after, flow.clock.monotonic());
+            (item.cause_of_wait(why, delay, wait_state.duplicate_wait), why, delay)
+        }
         Disposition::Later { why, retry_after } => {
             (item.cause_of_wait(why, retry_after, wait_state.duplicate_wait), why, retry_after)
         }
@@ -144,6 +148,10 @@ pub(super) async fn settle_or_wait(
     }
     if is_duplicate && let Some(wait_state) = &mut item.wait_state {
         wait_state.record_duplicate_wait(shared, &item.message, flow.clock.monotonic().saturating_sub(began));
+    }
+    // The other waits that end now need a moment to join its batch.
+    if item.is_excused() {
+        item.lingers_from = flow.clock.monotonic();
     }
     item.message.wait_for_slot();
     Some(item)

@@ -6,11 +6,13 @@
 //!
 //! If a batch fails as a whole, no attempt is counted. It is bisected until a single message fails, and only that
 //! failure counts. If it snoozes or its dependency is unavailable, [`refusal`] decides whether it is bisected, within
-//! the limits of [`searches`]. Otherwise it waits as a whole.
+//! the limits of [`searches`]. Otherwise it waits as a whole. In a total [`outage`], ordinary errors count as
+//! unavailable too.
 //!
 //! Invariant: The writes of a failed message are not committed with its batch.
 //! Tested by `writes_of_a_failed_message_are_not_committed_with_its_batch`.
 
+pub(in crate::flow) mod outage;
 mod refusal;
 mod results;
 pub(in crate::flow) mod searches;
@@ -94,12 +96,12 @@ pub(crate) const fn can_join_batch(claimed: &Claimed) -> bool {
 }
 
 /// Returns whether `claimed` would run in one call with other messages. A message that has failed before does not,
-/// because it could fail every batch that it joins.
+/// because it could fail every batch that it joins, unless an outage excuses it.
 pub(crate) fn can_share_call(flow: &Flow, claimed: &Claimed) -> bool {
     can_join_batch(claimed)
         && claimed.as_ref().is_ok_and(|lease| {
             lease.runs_concurrently()
-                && lease.claim().counters.failures == 0
+                && (lease.claim().counters.failures == 0 || flow.batches.outage.excuses(&lease.claim().key))
                 && !(flow.recovers() && recover::was_interrupted(lease))
         })
 }
@@ -255,7 +257,10 @@ pub(crate) async fn run(
                 waiting.for_each(|member| member.set_role(BatchRole::HeldBack));
                 return is_healthy;
             }
-            BatchEnd::Failed(cause) => Err(cause),
+            BatchEnd::Failed(cause) => {
+                outage::record_failed_batch(flow, &batch, &cause);
+                Err(cause)
+            }
             BatchEnd::Refused(_, cause, snooze) => {
                 let scope = &flow.identifier.scope;
                 let messages = batch.len();
@@ -429,6 +434,7 @@ async fn run_handler(
     let single_write =
         flow.tx.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
     let has_savepoints = single_write.is_none_or(SingleWrite::next_batch_needs_savepoints);
+    let is_in_outage = outage::applies_to(flow, batch);
     let mut contexts = Vec::with_capacity(batch.len());
     let mut spans = Vec::with_capacity(batch.len());
     let mut stops = FuturesUnordered::new();
@@ -510,6 +516,9 @@ async fn run_handler(
         *tx.guards() = TxGuards { slot: timer.into_slot(), spans };
     }
     flow.reports.spans.record_run(&spans, run_result.as_ref());
+    if is_in_outage && let Some(Ok(result)) = &mut run_result {
+        outage::mark_unavailable(result);
+    }
     match run_result {
         Some(Ok(Ok(Effects { ended_by_handler: Some(affected), .. }))) => {
             ended_tx::stop_sharing(flow, contexts.get(affected).unwrap_or_default());

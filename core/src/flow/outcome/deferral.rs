@@ -103,6 +103,8 @@ pub(in crate::flow) fn unavailable(
     }
     // If an overdue message can't be stored, its last try must follow in this worker, and not after a redelivery.
     let ceiling = if is_overdue { MIN_DELAY } else { age.min(MAX_DELAY) };
+    // A total outage aligns the wait with others, which can double it.
+    let ceiling = if flow.batches.outage.is_on() { ceiling / 2 } else { ceiling };
     let delay = jittered(&*flow.clock, ceiling, 0.5..1.0).max(MIN_DELAY);
     let error = error.as_ref().map(ErrorChain::shortened);
     flow.reports

@@ -40,7 +40,8 @@ impl AttemptEnd<'_> {
         endpoint.record_failure(key, error.as_deref().unwrap_or("the handler asked for a retry"));
     }
 
-    /// Tells the batch window and the search for failing keys about a message that ran in place of a batch.
+    /// Tells the batch window, the search for failing keys and the outage detection about a message that ran in place
+    /// of a batch.
     ///
     /// `is_from_bisection` is true if bisecting a batch has isolated the message, and false if it could not join one.
     pub(in crate::flow) fn record_single(
@@ -51,6 +52,14 @@ impl AttemptEnd<'_> {
         is_from_bisection: bool,
     ) {
         let Some(key) = message.dedup_key() else { return };
+        let outage = &flow.batches.outage;
+        match self {
+            Self::Succeeded => outage.record_success(flow, [key]),
+            Self::Failed(lease, error) if lease.has_started() => {
+                outage.record_error(flow, lease.claim(), error, /* is_alone */ true);
+            }
+            Self::Failed(..) => {}
+        }
         match self {
             Self::Succeeded => batch::record_success(flow, [key], began, /* is_repeat */ false),
             Self::Failed(lease, error) if lease.has_started() && error.is_deferral() => {

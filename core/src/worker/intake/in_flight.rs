@@ -44,6 +44,8 @@ pub(in crate::worker) struct InFlight {
     watched: Option<ClaimWatch>,
     pub(in crate::worker) shared: Arc<Shared>,
     pub(in crate::worker) received_at: Duration,
+    /// When the linger time of its batch begins: when it was received, or when its wait in a total outage has ended.
+    pub(in crate::worker) lingers_from: Duration,
     pub(in crate::worker) budget_index: usize,
     /// Set while it runs together with the messages of other keys.
     pub(in crate::worker) ticket: Option<KeyTicket>,
@@ -71,6 +73,7 @@ impl InFlight {
                 watched: None,
                 shared,
                 received_at,
+                lingers_from: received_at,
                 budget_index,
                 ticket: None,
                 rejoins: 0,
@@ -132,7 +135,7 @@ impl InFlight {
         // The store hands out a key's next entries only after these, so lingering would add none.
         let run = self.message.queued().filter(|entry| entry.run.lane.is_some());
         let wait = if run.is_some() { wait.min(RUN_LINGER) } else { wait };
-        let left = (self.received_at + wait).saturating_sub(flow.clock.monotonic());
+        let left = (self.lingers_from + wait).saturating_sub(flow.clock.monotonic());
         if left.is_zero() {
             let is_full_run = batch_len >= MAX_RUN && run.is_some_and(|entry| entry.kind == EntryKind::Job);
             self.warn_if_capped(max, is_full_run);
@@ -182,6 +185,11 @@ impl InFlight {
     /// Returns whether this worker has tried the delivery before.
     pub(in crate::worker) const fn is_retry(&self) -> bool {
         self.wait_state.is_some()
+    }
+
+    /// Returns whether it has failed, but only in a total outage of a batch handler.
+    pub(in crate::worker) fn is_excused(&self) -> bool {
+        self.message.dedup_key().is_some_and(|key| self.shared.flow.batches.outage.excuses(key))
     }
 
     pub(in crate::worker) fn is_closing(&self) -> bool {

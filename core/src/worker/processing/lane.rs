@@ -73,6 +73,7 @@ pub(in crate::worker) async fn process(
     // The gate counts its keys itself.
     let _counted = if id.is_from_broker() && !is_gated { Some(count_broker_lane(&shared)) } else { None };
     let mut lane = Lane::new(&shared, &queues, &id);
+    lane.was_split_before_outage = is_gated && shared.batch.is_some() && !shared.flow.batches.outage.is_on();
     let mut last_turn_len = 0;
     let has_batches_of_one = id.is_record_key() && shared.batches_have_distinct_keys();
     loop {
@@ -116,12 +117,13 @@ pub(in crate::worker) async fn process(
             }
         }
         if wait_reason.is_some() || lane.pipeline.has_failed_write() {
-            let is_deferred = matches!(wait_reason, Some(Disposition::Later { why: Later::NotYet, .. }));
-            let is_claimed_elsewhere =
-                matches!(wait_reason, Some(Disposition::Later { why: Later::InProgress, .. }));
-            lane.awaits_other_claim = is_gated && is_claimed_elsewhere;
+            let why = match &wait_reason {
+                Some(Disposition::Later { why, .. }) if is_gated => Some(*why),
+                _ => None,
+            };
+            lane.awaits_other_claim = why == Some(Later::InProgress);
             Box::pin(lane.wait(wait_reason)).await;
-            if is_gated && is_deferred && lane.rejoins_batches() {
+            if why.is_some_and(|why| lane.rejoins_batches(why)) {
                 return lane.return_to_queue();
             }
         }
@@ -158,6 +160,8 @@ struct Lane<'a> {
     must_split: bool,
     /// Whether it belongs to a key of the gate, and its head has waited for a claim that is held elsewhere.
     awaits_other_claim: bool,
+    /// Whether it belongs to a key that has left the gate's batches while there was no total outage.
+    was_split_before_outage: bool,
     /// The messages that return to the store, or from a mixed lane to the gate, when the turn has ended.
     deferred: Vec<Waiting>,
 }
@@ -188,6 +192,7 @@ impl<'a> Lane<'a> {
             split_after: None,
             must_split: false,
             awaits_other_claim: false,
+            was_split_before_outage: false,
             deferred: Vec::new(),
         }
     }

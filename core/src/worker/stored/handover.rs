@@ -188,6 +188,8 @@ impl Handovers {
         // If another worker saw the failure, only its delay is known.
         let guess = || History { failures: 1, postponed: (delay > MAX_FIRST_DELAY).into(), last_error: None };
         let history = item.handover.history.as_deref().cloned().unwrap_or_else(guess);
+        let flow = &item.shared.flow;
+        let delay = flow.batches.outage.align(delay, flow.clock.monotonic());
         Ok(Handover { kind: HandoverKind::Retry, delay, history, ..self.request(item)? })
     }
 
@@ -284,8 +286,9 @@ pub(in crate::worker) async fn hand_over(
     let request = request.map_err(|obstacle| item.wait_in_place(obstacle, why, retry_after))?;
     let key = request.request.entry.order;
     let history = request.history.clone();
+    let delay = request.delay;
     let result = store(shared, handovers, item, request, (why, retry_after)).await?;
-    shared.flow.schedule.record_wait(key, &item.message, &history, retry_after);
+    shared.flow.schedule.record_wait(key, &item.message, &history, delay);
     Ok(result)
 }
 

@@ -25,6 +25,7 @@
 )]
 
 mod batch_outages;
+mod batch_recovery;
 mod batch_throttles;
 mod batch_window;
 mod broker;

@@ -136,6 +136,6 @@ fn age(flow: &Flow, batch: &[&mut BatchMember<'_>]) -> Duration {
 
 /// Returns whether `batch` must be bisected now. At half of `max_age`, its healthy messages still have time to succeed
 /// by themselves.
-fn is_too_old(flow: &Flow, batch: &[&mut BatchMember<'_>]) -> bool {
+pub(super) fn is_too_old(flow: &Flow, batch: &[&mut BatchMember<'_>]) -> bool {
     batch.len() > 1 && age(flow, batch) >= flow.policy.max_age() / 2
 }

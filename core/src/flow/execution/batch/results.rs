@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{BatchMember, BatchRole, CONFLICT, Ran, has_succeeded, take_completion};
+use super::{BatchMember, BatchRole, CONFLICT, Ran, has_succeeded, outage, take_completion};
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::disposition::Unsettled;
 use crate::flow::execution::attempt::{classify_failure, unless_stopped};
@@ -53,6 +53,7 @@ pub(super) async fn record_results(
     if let Some(tx) = tx {
         commit(flow, batch, tx).await?;
     }
+    outage::record_results(flow, batch);
     batch.iter_mut().for_each(|member| record_end(flow, member.claimed));
     Ok(())
 }

@@ -64,7 +64,7 @@ struct Partition {
     ready: VecDeque<usize>,
     /// The number of messages that the ready keys can add to batches now.
     messages: usize,
-    /// When the oldest of those was received, or `None` if that must be determined again.
+    /// When the oldest of those began to linger, or `None` if that must be determined again.
     oldest: Option<Duration>,
     running_batches: usize,
     last_start: Duration,
@@ -91,8 +91,8 @@ impl Batches {
 impl Partition {
     /// Returns when a partial batch may start, or `None` if there is none.
     fn due_at(&mut self, keys: &Keys, linger: Duration, max_delay: Duration) -> Option<Duration> {
-        let received = self.ready.iter().filter_map(|&key| Some(keys.head(key)?.received_at));
-        self.oldest = self.oldest.or_else(|| received.min());
+        let starts = self.ready.iter().filter_map(|&key| Some(keys.head(key)?.lingers_from));
+        self.oldest = self.oldest.or_else(|| starts.min());
         let lingered = self.oldest? + linger;
         Some(if self.running_batches == 0 { lingered } else { lingered.max(self.last_start + max_delay) })
     }
@@ -126,7 +126,7 @@ impl ReadyKeys for Batches {
         let partition = self.partitions.entry(PartitionId::of(key)).or_default();
         partition.ready.push_back(index);
         partition.messages += key.waiting.len().min(self.max_per_key);
-        partition.oldest = partition.oldest.min(Some(head.received_at));
+        partition.oldest = partition.oldest.min(Some(head.lingers_from));
         true
     }
 

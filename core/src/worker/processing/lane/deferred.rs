@@ -29,11 +29,14 @@ impl Lane<'_> {
     /// messages among them behind them. One of those would end the turn, and each key behind it would then run again
     /// without its wait.
     pub(super) fn gather_deferred(&mut self) -> usize {
-        // After `unavailable`, keys that wait in place are tried separately, because only some may be failing.
-        let is_snoozed =
-            self.split_after.is_some() && self.claims.as_slice().first().is_some_and(batch::is_snoozed);
+        // After `unavailable`, keys that wait in place are tried separately, unless all seem to be failing.
+        let waits_in_place = || {
+            self.split_after.is_some()
+                && (self.claims.as_slice().first().is_some_and(batch::is_snoozed)
+                    || self.shared.flow.batches.outage.is_on())
+        };
         let hands_over = self.deliveries.front().is_some_and(InFlight::may_move_into_store);
-        let waits_together = |head: &InFlight| head.message.is_queued() || hands_over || is_snoozed;
+        let waits_together = |head: &InFlight| head.message.is_queued() || hands_over || waits_in_place();
         if !(self.claims.as_slice().first().is_some_and(batch::is_deferred)
             && self.mode.is_enforced()
             && self.deliveries.front().is_some_and(waits_together))
@@ -84,10 +87,26 @@ impl Lane<'_> {
         Some(self.put_back(waiting).map_or(Blocked::TurnEnds, Blocked::Waiting))
     }
 
-    /// Returns whether the key of this lane goes back to the gate after its wait, because a single-key batch would
-    /// waste a throttled call.
-    pub(super) fn rejoins_batches(&mut self) -> bool {
-        self.shared.flow.batches.window.is_shrunk() && self.count_rejoin()
+    /// Returns whether the key of this lane goes back to the gate after it has waited for this reason: either an outage
+    /// excuses its head, or a single-key batch would waste a throttled call.
+    pub(super) fn rejoins_batches(&mut self, why: Later) -> bool {
+        let is_excused = self.deliveries.front().is_some_and(InFlight::is_excused);
+        match why {
+            Later::NotYet => {
+                is_excused || (self.shared.flow.batches.window.is_shrunk() && self.count_rejoin())
+            }
+            Later::Failed => is_excused,
+            _ => false,
+        }
+    }
+
+    /// Returns whether the key goes back to the gate untried, because a total outage has explained why its batch was
+    /// split. A key that was split off during the outage is tried, since it may show that the outage is partial.
+    pub(super) fn rejoins_for_outage(&self) -> bool {
+        self.was_split_before_outage
+            && self.pipeline.len() == 0
+            && self.deliveries.front().is_some_and(|head| !head.is_retry())
+            && self.shared.flow.batches.outage.is_on()
     }
 
     /// Returns `false` if the head has gone back to the gate too often.

@@ -54,6 +54,9 @@ impl Lane<'_> {
             Box::pin(self.store_followers()).await?;
         }
         let mut capacity = self.acquire_capacity().await?;
+        if self.rejoins_for_outage() {
+            return Err(Rejoins);
+        }
         let has_pending_outcomes = self.pipeline.len() > 0;
         self.claim(&mut capacity.admission, capacity.isolation_permit).await?;
         if self.rejoins_after_takeover() {
@@ -67,10 +70,12 @@ impl Lane<'_> {
     /// Requests the offloaded deliveries of the next batch, and waits for the head.
     async fn load(&mut self) -> Stage {
         let clock = &*self.shared.flow.clock;
-        let is_throttled = self.shared.flow.batches.window.is_shrunk();
+        let has_rejoined =
+            self.split_after.is_some() && self.deliveries.front().is_some_and(InFlight::is_excused);
+        let needs_full_batch = has_rejoined || self.shared.flow.batches.window.is_shrunk();
         // A head that is retried will probably block the lane again.
         let is_retry = self.deliveries.front().ok_or(HeadChanged)?.is_retry();
-        let count = if is_retry && !is_throttled { 1 } else { self.batch_size.current() };
+        let count = if is_retry && !needs_full_batch { 1 } else { self.batch_size.current() };
         self.try_load(count);
         let (head, behind) = self.deliveries.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
         // The deliveries behind the head may hold the capacity that the head needs.
@@ -85,7 +90,7 @@ impl Lane<'_> {
             self.deliveries.pop_front();
             return Err(HeadChanged);
         }
-        if is_throttled || self.shared.batches_have_distinct_keys() {
+        if needs_full_batch || self.shared.batches_have_distinct_keys() {
             // Deliveries return a few at a time, which would make for many small batches.
             let rest = join_all(self.deliveries.iter_mut().take(count).map(InFlight::load));
             self.pipeline.write_during(timeout(clock, OFFLOAD_AFTER, rest)).await;

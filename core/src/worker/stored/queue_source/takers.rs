@@ -197,11 +197,22 @@ impl QueueSource<'_> {
         let more = share.look_ahead.record(&choice, retry_runs) || more;
         share.was_drained = !more;
         let full_batches = choice.ordinary.iter().flatten().count() / per_slot;
-        let partial_batches =
-            if self.shared.flow.batches.window.is_shrunk() { 1 } else { MAX_PARTIAL_BATCHES };
-        let slots = full_batches.max(partial_batches).min(free.ordinary);
+        let slots = self.batch_count(full_batches).min(free.ordinary);
         let per_slot = choice.ordinary.len().div_ceil(slots).min(per_slot);
         Ok(Batch { groups: self.assign(choice, per_slot, share), more })
+    }
+
+    /// Returns into how many batches to divide a take that has entries for this many `full_batches`.
+    fn batch_count(&self, full_batches: usize) -> usize {
+        let flow = &self.shared.flow;
+        if flow.batches.window.is_shrunk() {
+            full_batches.max(1)
+        } else if flow.batches.outage.is_recent(flow.clock.monotonic()) {
+            // A dependency that has just recovered gets no more calls than the backlog needs.
+            full_batches + 1
+        } else {
+            full_batches.max(MAX_PARTIAL_BATCHES)
+        }
     }
 
     /// Hands back the jobs that the worker can't start, and takes those that it can. Returns `None` if it needs none now.

@@ -302,16 +302,14 @@ async fn keys_that_failed_before_leave_the_searches_to_the_others() {
 #[tokio::test]
 async fn total_outage_costs_few_calls_and_recovers_in_batches() {
     for case in cases(Style::Batch) {
-        // Without durable retries, each key waits in its own lane, and has its own batches there.
-        let has_key_lanes = case.order == Order::Key && !case.is_durable;
         let scene = Scene::start(case, |_| true);
         scene.wait(BEFORE_FIRST_RETRY).await;
         let in_outage = scene.take_calls();
         scene.recover().await;
         let in_recovery = scene.take_calls();
         println!("{case:?}: {in_outage} calls in the outage, and {in_recovery} in the recovery");
-        assert!(in_outage <= SEARCH_CALLS + if has_key_lanes { KEYS } else { MESSAGES / 100 });
-        assert!(in_recovery <= if has_key_lanes { KEYS } else { MESSAGES / 8 });
+        assert!(in_outage <= SEARCH_CALLS + MESSAGES / 100);
+        assert!(in_recovery <= MESSAGES / 8);
     }
 }
 
