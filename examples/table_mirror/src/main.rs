@@ -10,8 +10,8 @@
 //!   new changes count as stale.
 //! - The handler paces its own calls, because `rate_limit` counts messages. That needs **one replica**, so stop the old
 //!   process before you start the new one.
-//! - After an outage, `order_by_key()` would retry each row in a call of its own. So each partition runs in order, and
-//!   its backlog stays in Kafka. A change that keeps failing blocks its partition for a day, and is then dead-lettered.
+//! - Each partition runs in order, and its backlog stays in Kafka. A change that keeps failing blocks its partition for
+//!   a day, and is then dead-lettered.
 //! - **On a compacted topic, set `min.compaction.lag.ms` above your longest lag.** Compaction leaves only the tombstone
 //!   of a deletion, which becomes a dead letter that you must resolve by hand.
 //!
