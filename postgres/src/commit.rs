@@ -24,7 +24,7 @@ use crate::store::{PostgresStore, StoreInner};
 
 /// The SQLSTATE of the invalid cast, which means that a claim is no longer held or that the server is read-only.
 pub(crate) const NOT_HELD: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
-const NOT_HELD_MESSAGE: &str =
+pub(crate) const NOT_HELD_MESSAGE: &str =
     "'einmal: the claim is not held any more, and its transaction is rolled back: '";
 
 /// Fails if a commit would, because the transaction is aborted or violates a deferred constraint.

@@ -2,6 +2,7 @@
 
 mod attach;
 mod begin;
+mod commit;
 #[cfg(feature = "diesel-async")]
 pub(crate) mod diesel;
 mod encryption;
@@ -45,10 +46,8 @@ use self::errors::explain;
 use self::server_clock::ServerClock;
 use self::statements::TextStatements;
 use crate::begin::TimeLimits;
-use crate::commit;
+use crate::commit::{CHECK, single_outcome};
 use crate::config::PostgresConfigBuilder;
-use crate::durability::preserve_commit_level;
-use crate::error::is_contended;
 use crate::handler_error::with_role_remedy;
 use crate::isolation::postponed::Postponed;
 use crate::queue::{GRANT_REMEDY, PoolCheck};
@@ -66,13 +65,6 @@ pub use pool::{ClientError, TxPool};
 /// effect.
 const IS_OPEN: &str = "current_setting(CASE current_setting('einmal.tx', true) WHEN 'open' THEN 'einmal.tx'
     ELSE 'einmal.the_transaction_ended_in_its_handler' END) = 'open'";
-
-/// Selects one row per applied request, and none if the server was made read-only since the transaction began.
-const SETTLE: &str = "SELECT 1 FROM @@settle(
-    $1::text::bytea[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::int2[], $6::text::int8[],
-    $7::text::bytea[], $8::text::bool[], $9::text::int8[], $10::text::int8[], $11::text::int8[], $12::text::int4[]
-) s WHERE s.answer < 9 AND s.changed
-    AND current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))";
 
 /// A [`PostgresStore`] whose handlers get their transactions from your own connection pool. Claims and renewals still
 /// use the store's connections.
@@ -124,7 +116,6 @@ pub struct Inbox<P> {
     store: PostgresStore,
     pool: Arc<P>,
     capacity: TxCapacity,
-    settle: Arc<str>,
     sql: Arc<TextStatements>,
     stale: Arc<StaleStatements>,
     server_clock: Arc<ServerClock>,
@@ -140,7 +131,6 @@ impl<P> Clone for Inbox<P> {
             store: self.store.clone(),
             pool: Arc::clone(&self.pool),
             capacity: self.capacity.clone(),
-            settle: Arc::clone(&self.settle),
             sql: Arc::clone(&self.sql),
             stale: Arc::clone(&self.stale),
             server_clock: Arc::clone(&self.server_clock),
@@ -249,8 +239,6 @@ impl<P: TxPool> Inbox<P> {
         let size = pool.max_connections().map_or(PoolSize::Unknown, PoolSize::Shared);
         let mut inbox = Self {
             capacity: TxCapacity::new(size, store.inner.connections.timeout),
-            settle: preserve_commit_level(&store.inner.names.render(&format!("{SETTLE} AND {IS_OPEN}")))
-                .into(),
             sql: Arc::new(TextStatements::new(&store.inner)),
             store,
             pool,
@@ -330,36 +318,6 @@ impl<P: TxPool> Inbox<P> {
         let executed = P::execute(tx, sql, params).await;
         executed.map_err(|error| with_role_remedy(self.error(None, &explain::<P>(&error))))
     }
-
-    /// Runs `sql`, and commits if it selects a row for each of `requests`, or one row if there are none.
-    async fn commit_after(
-        &self,
-        tx: P::Tx,
-        requests: &[SettleRequest],
-        sql: &str,
-        params: &[String],
-    ) -> Result<bool, StoreError> {
-        let mut tx = self.hold(tx);
-        let key = requests.first().map(|first| &first.claim.key);
-        let committed = match P::execute(&mut tx, sql, params).await {
-            Ok(rows) if rows == requests.len().max(1) as u64 => {
-                self.commit_and_remove(ScopeGuard::into_inner(tx)).await.map(|()| true)
-            }
-            Ok(_) => {
-                drop(tx);
-                return commit::confirm_refusal(&self.store, requests).await.map(|()| false);
-            }
-            Err(error) => Err(error),
-        };
-        if let (Ok(true), Some(key)) = (&committed, key) {
-            self.store.inner.suspects.remove(key);
-            self.store.inner.remember_committed(requests);
-        }
-        committed.or_else(|error| match explain::<P>(&error) {
-            ClientError::Server { state, .. } if is_contended(&state) => Ok(false),
-            error => Err(with_role_remedy(self.error(key, &error))),
-        })
-    }
 }
 
 #[async_trait]
@@ -402,7 +360,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
-        commit::single_outcome(self, &self.store, tx, claim, result).await
+        single_outcome(self, &self.store, tx, claim, result).await
     }
 
     async fn commit_alone(&self, tx: P::Tx) -> Result<bool, StoreError> {
@@ -435,9 +393,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         self.resume(&mut tx, Some(&first.claim)).await?;
         let mut postponed = Postponed::default();
         postponed.take_start(self.store.inner.isolation, &mut requests);
-        let params = commit::arguments(&self.store.inner, &requests).text_params();
-        let is_committed =
-            self.commit_after(ScopeGuard::into_inner(tx), &requests, &self.settle, &params).await?;
+        let is_committed = self.commit_requests(ScopeGuard::into_inner(tx), &requests).await?;
         if is_committed && !postponed.is_empty() {
             Box::pin(postponed.send(Arc::clone(&self.store.inner))).await;
         }
@@ -460,7 +416,7 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
 
     async fn check_tx(&self, tx: &mut P::Tx, claim: &Claim) -> Result<(), StoreError> {
         self.resume(tx, Some(claim)).await?;
-        for sql in [&format!("SELECT 1 WHERE {IS_OPEN}"), commit::CHECK] {
+        for sql in [&format!("SELECT 1 WHERE {IS_OPEN}"), CHECK] {
             P::execute(tx, sql, &[])
                 .await
                 .map_err(|error| self.error(Some(&claim.key), &explain::<P>(&error)))?;

@@ -1,8 +1,7 @@
 //! The [`SingleWriteStore`] implementation for the user's pool. A transaction consists of `BEGIN`, the insert, the
 //! handler's statements, a final check, and `COMMIT`.
 //!
-//! With sqlx, the check and the commit are one request, unless the check must change a record. An ordinary claim can't
-//! do the same, because its check refuses a stale owner by a row count, which would not stop the commit.
+//! With sqlx, the check and the commit are [one request](super::commit), unless the check must change a record.
 //!
 //! Invariants:
 //!
@@ -19,13 +18,12 @@ use einmal::store::single_write::{
     Begin, Finish, Finished, Lookup, LookupResponse, NewKey, SingleWriteStore,
 };
 use einmal::{StoreError, StoreErrorKind};
-use futures_util::{FutureExt, TryStreamExt};
 use scopeguard::ScopeGuard;
-use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
 use super::begin::{READ_ONLY, SelectStatement};
+use super::commit::{Failed, Joined};
 use super::errors::explain;
 use super::statements::bytea_array;
 use super::{ClientError, Inbox, TxPool};
@@ -158,22 +156,19 @@ impl<P: TxPool> Inbox<P> {
             let keys = text_array(finish.unused.iter().map(|claim| Some(bytea_literal(&claim.key.encode()))));
             P::execute(&mut tx, &self.sql.delete_unused, &[keys]).await.map_err(Refusal::from_check::<P>)?;
         }
-        let committed = match self.commit_in_one_request(&mut tx, finish).await? {
-            Some(Ok(())) => {
-                // The chained transaction is empty, so nothing waits for its end. Dropping it would save this request,
-                // but would add a rollback for each message to `pg_stat_database`, on which operators alert.
-                // The first poll sends the request, even if the caller does not drive the runtime between messages.
-                let mut ending = P::commit(ScopeGuard::into_inner(tx));
-                if unconstrained(&mut ending).now_or_never().is_none() {
-                    self.finish_in_background(ending);
-                }
-                Ok(())
-            }
-            Some(Err(error)) => {
-                drop(tx);
-                Err(error)
-            }
-            None => {
+        let tx = ScopeGuard::into_inner(tx);
+        let joined = if self.may_join_finish(finish) {
+            let sql = self.sql.finish_and_commit(finish.completed.len(), finish.is_deferred);
+            self.check_and_commit(tx, &sql).await
+        } else {
+            Joined::NotSent(tx)
+        };
+        let committed = match joined {
+            Joined::Sent(Ok(())) => Ok(()),
+            Joined::Sent(Err(Failed::Check(error))) => return Err(Refusal::from_check::<P>(error)),
+            Joined::Sent(Err(Failed::Commit(error))) => Err(error),
+            Joined::NotSent(tx) => {
+                let mut tx = self.hold(tx);
                 self.finish(&mut tx, finish).await?;
                 self.send_commit(ScopeGuard::into_inner(tx)).await
             }
@@ -186,13 +181,9 @@ impl<P: TxPool> Inbox<P> {
         committed.map_err(Refusal::Client)
     }
 
-    /// Sends the last statement together with the commit, to which the inner result belongs. Returns `None`, and sends
-    /// nothing, if the client can't do that, or if a record may need a result or a restart of its retention.
-    async fn commit_in_one_request(
-        &self,
-        tx: &mut P::Tx,
-        finish: Finish<'_>,
-    ) -> Result<Option<Result<(), P::Error>>, Refusal> {
+    /// Returns whether the last statement can be sent with the commit, because no record needs a result or a restart of
+    /// its retention.
+    fn may_join_finish(&self, finish: Finish<'_>) -> bool {
         let has_result =
             |request: &SettleRequest| matches!(request.verb, Transition::Complete { result: Some(_) });
         // The transaction is younger than its lookup.
@@ -200,15 +191,8 @@ impl<P: TxPool> Inbox<P> {
             self.server_clock.max_time_since(claim.first_at)
                 > claim.rules.retention.mul_f64(MAX_RETENTION_SHARE)
         };
-        if finish.completed.iter().any(has_result)
-            || finish.completed.first().is_none_or(|first| may_be_old(&first.claim))
-        {
-            return Ok(None);
-        }
-        let sql = self.sql.finish_and_commit(finish.completed.len(), finish.is_deferred);
-        let Some(mut results) = P::__private_execute_each(tx, &sql) else { return Ok(None) };
-        results.try_next().await.map_err(Refusal::from_check::<P>)?;
-        Ok(Some(results.try_collect().await))
+        !finish.completed.iter().any(has_result)
+            && finish.completed.first().is_some_and(|first| !may_be_old(&first.claim))
     }
 
     /// Runs the last statement before the commit.

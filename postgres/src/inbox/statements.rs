@@ -6,12 +6,27 @@
 
 use super::IS_OPEN;
 use super::begin::{LIMIT_PARAMS, SET_LIMITS};
+use crate::commit::NOT_HELD_MESSAGE;
+use crate::durability::preserve_commit_level;
 use crate::settle::{bytea_literal, text_array};
 use crate::single_write::Statements;
 use crate::store::StoreInner;
 
 /// A commit is never deferred if queue changes were attached.
 const IS_DEFERRED: &str = "($1 AND current_setting('einmal.attached', true) IS DISTINCT FROM 'on')";
+
+/// Selects one row per applied request, and none if the server was made read-only since the transaction began.
+const SETTLE: &str = "SELECT 1 FROM @@settle(
+    $1::text::bytea[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::int2[], $6::text::int8[],
+    $7::text::bytea[], $8::text::bool[], $9::text::int8[], $10::text::int8[], $11::text::int8[], $12::text::int4[]
+) s WHERE s.answer < 9 AND s.changed
+    AND current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))";
+
+/// Makes [`SETTLE`] fail unless it selects `$13` rows, and commits. The server shows only the start of a long query, so
+/// the comment lets [`find_hanging_commit`](crate::silence::find_hanging_commit) recognize this one.
+const SETTLE_AND_COMMIT: &str =
+    "/* COMMIT */ SELECT CASE WHEN count(*) <> $13::int8 THEN (@MESSAGE || count(*))::boolean END
+    FROM (@SETTLE) applied; COMMIT AND CHAIN";
 
 #[derive(Debug)]
 pub(super) struct TextStatements {
@@ -26,6 +41,9 @@ pub(super) struct TextStatements {
     /// The templates of [`Self::finish_and_commit`].
     joined_one: String,
     joined_many: String,
+    pub(super) settle: String,
+    /// The template of [`Self::settle_and_commit`].
+    joined_settle: String,
     pub(super) delete_unused: String,
     /// Attaches queue changes if the inbox's transaction is open, and keeps its commit from being deferred.
     pub(super) attach_if_open: String,
@@ -63,6 +81,7 @@ impl TextStatements {
             )
         };
         let joined = |sql: &str| format!("{}; COMMIT AND CHAIN", sql.replace("$1", IS_DEFERRED));
+        let settle = preserve_commit_level(&store.names.render(&format!("{SETTLE} AND {IS_OPEN}")));
         Self {
             insert_one: insert(&one, "bytea", "true"),
             insert_one_after: insert(&one, "bytea", &format!("EXISTS ({after})")),
@@ -75,6 +94,10 @@ impl TextStatements {
             ),
             joined_one: joined(&last.finish_one),
             joined_many: joined(&last.finish_unchanged),
+            joined_settle: SETTLE_AND_COMMIT
+                .replace("@MESSAGE", NOT_HELD_MESSAGE)
+                .replace("@SETTLE", &settle),
+            settle,
             delete_unused: bind(&last.delete_unused, 0, &["bytea[]"]),
             attach_if_open: format!(
                 "SELECT set_config('einmal.attached', 'on', true) FROM ({} OFFSET 0) attached",
@@ -90,6 +113,15 @@ impl TextStatements {
     pub(super) fn finish_and_commit(&self, completed: usize, is_deferred: bool) -> String {
         let sql = if completed == 1 { &self.joined_one } else { &self.joined_many };
         sql.replace("$1", &is_deferred.to_string()).replace("$2", &completed.to_string())
+    }
+
+    /// Returns [`Self::settle`] with the `params` of `count` requests as literals, followed by the commit.
+    pub(super) fn settle_and_commit(&self, params: &[String; 12], count: usize) -> String {
+        let sql = self.joined_settle.replace("$13", &count.to_string());
+        // From the back, because `$1` is a prefix of `$10`. The parameters consist of numbers and hexadecimal digits.
+        params.iter().enumerate().rfold(sql, |sql, (index, param)| {
+            sql.replace(&format!("${}", index + 1), &format!("E'{}'", param.replace('\\', r"\\")))
+        })
     }
 }
 

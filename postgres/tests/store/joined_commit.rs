@@ -1,4 +1,4 @@
-//! Tests of the single write that sends its last check and its commit as one request, as it does with sqlx.
+//! Tests of the transactions that send their last check and their commit as one request, as they do with sqlx.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use einmal::claim::{Claim, SettleRequest, Transition};
 use einmal::store::single_write::{Begin, Finish, Finished, NewKey, SingleWriteStore};
-use einmal::{DedupStore, StoreError};
+use einmal::{DedupStore, StoreError, TransactionalStore};
+use einmal_postgres::__private::find_hanging_commit;
 use einmal_postgres::{Inbox, TxPool};
 
 use crate::common::ledger::{Ledger, Sql};
 use crate::common::pooler::Pooler;
 use crate::common::proxy::{cut_after, holding, recording};
-use crate::common::{WAIT_TIMEOUT, connect, request, until_row};
+use crate::common::{WAIT_TIMEOUT, claim, connect, request, until_row};
 use crate::inbox_modes::{begin, commit};
 
 const JOINED: &str = "; COMMIT AND CHAIN";
@@ -46,6 +47,10 @@ macro_rules! with_sqlx {
                 chained_transaction_ends_while_the_runtime_is_blocked,
                 failed_check_differs_from_a_failed_commit,
                 stale_owner_commits_nothing,
+                lost_claim_stops_the_commit_in_its_own_request,
+                failed_commit_of_an_ordinary_claim_is_no_refusal,
+                result_is_sent_as_a_parameter,
+                hanging_commit_of_an_ordinary_claim_is_recognized,
                 lost_reply_is_a_retryable_error_and_keeps_the_key_counted,
                 cancelled_commit_is_atomic_and_returns_a_clean_connection,
                 shared_transaction_counts_only_its_completed_keys,
@@ -90,6 +95,25 @@ impl<P: Pool> Rig<P> {
         let (claim, mut tx) = self.book(id).await;
         let _ = tx.run(self.ledger.schema.sql(sql)).await;
         commit(&self.inbox, claim, tx, false).await
+    }
+
+    /// Books the ID of each of the ordinary `claims`, runs `sql` without looking at its result, and completes them.
+    async fn complete(
+        &self,
+        claims: &[&Claim],
+        sql: &str,
+        result: Option<&'static str>,
+    ) -> Result<bool, StoreError> {
+        let mut tx = self.inbox.begin(claims[0]).await.unwrap();
+        let mut requests = Vec::new();
+        for &claim in claims {
+            let id = claim.key.id().as_str();
+            tx.run(self.ledger.schema.sql(&format!("INSERT INTO @.ledger VALUES ('{id}')"))).await.unwrap();
+            let verb = Transition::Complete { result: result.map(Into::into) };
+            requests.push(SettleRequest { claim: claim.clone(), verb, group: None });
+        }
+        let _ = tx.run(self.ledger.schema.sql(sql)).await;
+        self.inbox.commit_many(tx, requests).await
     }
 
     /// Asserts that exactly `ids` are booked, stored and counted.
@@ -174,6 +198,80 @@ async fn stale_owner_commits_nothing<P: Pool>() {
         commit(&stale.inbox, claim, tx, false).await.unwrap_err();
     }
     stale.assert_committed(&["a", "b"]).await;
+}
+
+async fn lost_claim_stops_the_commit_in_its_own_request<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let (proxy, sent) = recording(ledger.schema.address()).await;
+    let rig = Rig::<P>::new(&ledger, &proxy.address).await;
+    let (held, lost) = (claim(&rig.inbox, "a").await, claim(&rig.inbox, "b").await);
+    let release = Transition::Release { delay: Duration::ZERO };
+    let release = SettleRequest { claim: lost.clone(), verb: release, group: None };
+    rig.inbox.settle_many(vec![release]).await.remove(0).unwrap();
+    let successor = claim(&rig.inbox, "b").await;
+
+    assert!(!rig.complete(&[&lost], "SELECT", None).await.unwrap());
+    assert!(!rig.complete(&[&held, &lost], "SELECT", None).await.unwrap());
+    assert!(ledger.commits().await.is_empty());
+    assert!(rig.complete(&[&held], "SELECT", None).await.unwrap());
+    assert!(rig.complete(&[&successor], "SELECT", None).await.unwrap());
+    // The store has this outcome already, so its writes must not be repeated.
+    assert!(!rig.complete(&[&held], "SELECT", None).await.unwrap());
+    rig.assert_committed(&["a", "b"]).await;
+    assert_eq!(String::from_utf8_lossy(&sent.lock().unwrap()).matches(JOINED).count(), 5);
+}
+
+async fn failed_commit_of_an_ordinary_claim_is_no_refusal<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    // This error has the SQLSTATE with which the check reports a lost claim.
+    let trigger = "CREATE FUNCTION @.refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE SQLSTATE '22P02'; END $$;
+        CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON @.inputs INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION @.refuse()";
+    ledger.schema.run(trigger).await;
+    let rig = Rig::<P>::new(&ledger, ledger.schema.address()).await;
+    let held = claim(&rig.inbox, "a").await;
+    for (sql, expected) in [
+        ("INSERT INTO @.inputs VALUES ('')", "22P02"),
+        ("SELECT 1 / 0", "25P02"),
+        ("ROLLBACK AND CHAIN", "42704"),
+    ] {
+        let error = rig.complete(&[&held], sql, None).await.unwrap_err();
+        assert!(error.to_string().contains(expected) && !error.is_retryable(), "{sql}: {error}");
+    }
+    assert!(rig.complete(&[&held], "SELECT", None).await.unwrap());
+    rig.assert_committed(&["a"]).await;
+}
+
+async fn hanging_commit_of_an_ordinary_claim_is_recognized<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let trigger = "CREATE FUNCTION @.hang() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS $$ BEGIN
+            PERFORM pg_advisory_xact_lock(hashtext('@'));
+            RETURN NULL;
+        END $$;
+        CREATE CONSTRAINT TRIGGER hang AFTER INSERT ON @.ledger INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION @.hang()";
+    ledger.schema.run(trigger).await;
+    let rig = Rig::<P>::new(&ledger, ledger.schema.address()).await;
+    let (held, blocker) = (claim(&rig.inbox, "a").await, connect(ledger.schema.address()).await);
+    blocker.batch_execute(&ledger.schema.sql("SELECT pg_advisory_lock(hashtext('@'))")).await.unwrap();
+    let is_blocked = "pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+    let unblock = async {
+        until_row(&blocker, &format!("{} AND {is_blocked}", find_hanging_commit(Duration::ZERO))).await;
+        blocker.batch_execute("SELECT pg_advisory_unlock_all()").await.unwrap();
+    };
+    let claims = [&held];
+    let (committed, ()) = tokio::join!(rig.complete(&claims, "SELECT", None), unblock);
+    assert!(committed.unwrap());
+}
+
+async fn result_is_sent_as_a_parameter<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let (proxy, sent) = recording(ledger.schema.address()).await;
+    let rig = Rig::<P>::new(&ledger, &proxy.address).await;
+    let held = claim(&rig.inbox, "a").await;
+    assert!(rig.complete(&[&held], "SELECT", Some("private")).await.unwrap());
+    rig.assert_committed(&["a"]).await;
+    assert!(!String::from_utf8_lossy(&sent.lock().unwrap()).contains(JOINED));
 }
 
 async fn lost_reply_is_a_retryable_error_and_keeps_the_key_counted<P: Pool>() {

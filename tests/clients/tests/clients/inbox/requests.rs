@@ -70,7 +70,7 @@ async fn assert_requests<P: TxPool>(connect: impl AsyncFn(String) -> P, endings:
 }
 
 /// No message waits for the `COMMIT` after `check+COMMIT`, which ends an empty transaction, or for the last ping.
-const SQLX: [&str; 3] = ["check+COMMIT COMMIT", "statement COMMIT", "statement COMMIT"];
+const SQLX: [&str; 3] = ["check+COMMIT COMMIT", "statement COMMIT", "check+COMMIT COMMIT"];
 
 #[tokio::test]
 async fn message_takes_seven_requests_with_sqlx_0_8() {

@@ -1,0 +1,145 @@
+//! Commits a transaction on the user's pool after its last statement, the *check*.
+//!
+//! With sqlx, the check and the commit are one request. Nobody reads the check's rows before the commit runs, so it
+//! refuses by raising an error. Such a request can't have parameters, and its text can reach the logs of the client and
+//! the server. An outcome that has a result therefore takes two requests.
+//!
+//! Invariants:
+//!
+//! - A claim that is no longer held commits nothing.
+//!   Tested by `lost_claim_stops_the_commit_in_its_own_request`.
+//! - No statement's text contains a result.
+//!   Tested by `result_is_sent_as_a_parameter`.
+
+use std::sync::atomic::Ordering;
+
+use einmal::StoreError;
+use einmal::claim::{SettleRequest, Transition};
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, TryStreamExt};
+use scopeguard::ScopeGuard;
+use tokio::task::coop::unconstrained;
+
+use super::errors::explain;
+use super::{ClientError, Inbox, TxPool};
+use crate::commit::{NOT_HELD, arguments, confirm_refusal};
+use crate::error::is_contended;
+use crate::handler_error::with_role_remedy;
+
+/// The statement that failed in a request that ends with a commit.
+pub(super) enum Failed<E> {
+    Check(E),
+    Commit(E),
+}
+
+/// The result of [`Inbox::check_and_commit`].
+pub(super) enum Joined<P: TxPool> {
+    Sent(Result<(), Failed<P::Error>>),
+    /// The statements need separate requests, so the transaction is still open.
+    NotSent(P::Tx),
+}
+
+impl<P: TxPool> Inbox<P> {
+    /// Sends `sql`, which is a check followed by `COMMIT AND CHAIN`, as one request.
+    pub(super) async fn check_and_commit(&self, tx: P::Tx, sql: &str) -> Joined<P> {
+        let mut tx = self.hold(tx);
+        let sent = match P::__private_execute_each(&mut tx, sql) {
+            Some(results) => Some(read_results(results).await),
+            None => None,
+        };
+        let Some(sent) = sent else { return Joined::NotSent(ScopeGuard::into_inner(tx)) };
+        if sent.is_ok() {
+            // The chained transaction is empty, so nothing waits for its end. Dropping it would save this request,
+            // but would add a rollback for each message to `pg_stat_database`, on which operators alert.
+            // The first poll sends the request, even if the caller does not drive the runtime between messages.
+            let mut ending = P::commit(ScopeGuard::into_inner(tx));
+            if unconstrained(&mut ending).now_or_never().is_none() {
+                self.finish_in_background(ending);
+            }
+        }
+        Joined::Sent(sent)
+    }
+
+    /// Writes `requests` of ordinary claims, and commits if all of them apply.
+    pub(super) async fn commit_requests(
+        &self,
+        tx: P::Tx,
+        requests: &[SettleRequest],
+    ) -> Result<bool, StoreError> {
+        let params = arguments(&self.store.inner, requests).text_params();
+        let joined = if self.may_join_commit(requests) {
+            self.check_and_commit(tx, &self.sql.settle_and_commit(&params, requests.len())).await
+        } else {
+            Joined::NotSent(tx)
+        };
+        let committed = match joined {
+            Joined::NotSent(tx) => return self.commit_after(tx, requests, &self.sql.settle, &params).await,
+            Joined::Sent(Ok(())) => Ok(true),
+            Joined::Sent(Err(Failed::Check(error))) if is_not_held::<P>(&error) => Ok(false),
+            Joined::Sent(Err(Failed::Check(error) | Failed::Commit(error))) => Err(error),
+        };
+        self.conclude(requests, committed).await
+    }
+
+    /// Postponed removals need statements around the commit. After a handler's own commit, the client may not know that
+    /// a transaction is open, and would then not end the chained one.
+    fn may_join_commit(&self, requests: &[SettleRequest]) -> bool {
+        let has_no_content = |request: &SettleRequest| {
+            matches!(request.verb, Transition::Complete { result: None } | Transition::Started)
+        };
+        requests.iter().all(has_no_content)
+            && !self.postpones_removals.load(Ordering::Relaxed)
+            && !self.expects_handler_commits.load(Ordering::Relaxed)
+    }
+
+    /// Runs `sql`, and commits if it selects a row for each of `requests`, or one row if there are none.
+    pub(super) async fn commit_after(
+        &self,
+        tx: P::Tx,
+        requests: &[SettleRequest],
+        sql: &str,
+        params: &[String],
+    ) -> Result<bool, StoreError> {
+        let mut tx = self.hold(tx);
+        let committed = match P::execute(&mut tx, sql, params).await {
+            Ok(rows) if rows == requests.len().max(1) as u64 => {
+                self.commit_and_remove(ScopeGuard::into_inner(tx)).await.map(|()| true)
+            }
+            checked => {
+                drop(tx);
+                checked.map(|_| false)
+            }
+        };
+        self.conclude(requests, committed).await
+    }
+
+    /// Records a commit, or finds out why it failed. `committed` is `Ok(false)` if the check refused `requests`.
+    async fn conclude(
+        &self,
+        requests: &[SettleRequest],
+        committed: Result<bool, P::Error>,
+    ) -> Result<bool, StoreError> {
+        let key = requests.first().map(|first| &first.claim.key);
+        match committed.map_err(|error| explain::<P>(&error)) {
+            Ok(true) => {
+                if let Some(key) = key {
+                    self.store.inner.suspects.remove(key);
+                    self.store.inner.remember_committed(requests);
+                }
+                Ok(true)
+            }
+            Ok(false) => confirm_refusal(&self.store, requests).await.map(|()| false),
+            Err(ClientError::Server { state, .. }) if is_contended(&state) => Ok(false),
+            Err(error) => Err(with_role_remedy(self.error(key, &error))),
+        }
+    }
+}
+
+async fn read_results<E>(mut results: BoxStream<'_, Result<(), E>>) -> Result<(), Failed<E>> {
+    results.try_next().await.map_err(Failed::Check)?;
+    results.try_collect().await.map_err(Failed::Commit)
+}
+
+fn is_not_held<P: TxPool>(error: &P::Error) -> bool {
+    matches!(P::explain(error), ClientError::Server { state, .. } if state == NOT_HELD.code())
+}
