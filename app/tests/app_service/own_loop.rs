@@ -2,6 +2,7 @@
 
 mod cancellation;
 mod durable_retries;
+mod inbox;
 mod order;
 
 use std::sync::{Arc, Mutex};

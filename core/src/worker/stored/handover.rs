@@ -34,6 +34,7 @@ use self::capacity::Capacity;
 pub(in crate::worker) use self::dead_letter::hold_key;
 pub(in crate::worker) use self::followers::hand_over_followers;
 use self::held_keys::HeldKeys;
+pub(in crate::worker) use self::lookup::{find_free_keys, mark_free_keys, orders_to_look_up};
 pub(in crate::worker) use self::stored::release_claims_of_stored;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::disposition::{Disposition, Later, Unsettled};

@@ -4,14 +4,15 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{join, join_all};
+use futures_util::future::{OptionFuture, join, join_all};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Lane;
 use crate::clock::timeout;
+use crate::error::StoreError;
 use crate::flow::admission::control::Admission;
 use crate::flow::claim::{self, Starting, Subject};
-use crate::flow::disposition::Disposition;
+use crate::flow::disposition::{Disposition, Unsettled};
 use crate::flow::execution::batch;
 use crate::flow::{BatchSlot, IsolationPermit, Lease, Order, SHORT_TIMEOUT};
 use crate::worker::Shared;
@@ -20,7 +21,9 @@ use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::pipeline::PendingOutcome;
 use crate::worker::processing::run_capacity::RunCapacity;
 use crate::worker::processing::slow_lanes::SLOW_HANDLER;
-use crate::worker::stored::handover::{hand_over_followers, release_claims_of_stored};
+use crate::worker::stored::handover::{
+    find_free_keys, hand_over_followers, mark_free_keys, orders_to_look_up, release_claims_of_stored,
+};
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 
 use self::Interrupted::{Flushed, HeadChanged, HeadWaits, Rejoins, WriteFailed};
@@ -194,9 +197,21 @@ impl Lane<'_> {
         let starting = Some(Starting { count: starting_count, permit }).filter(|starting| starting.count > 0);
 
         let claim = claim::many(&self.shared.flow, self.mode, &subjects, Order::Strict, starting);
-        let mut claims = self.pipeline.write_during(claim).await;
+        let orders = orders_to_look_up(self.deliveries.iter().take(count));
+        let shared = self.shared;
+        let closing = self.deliveries.front().ok_or(HeadChanged)?.closing();
+        let lookup = (!orders.is_empty()).then(|| Box::pin(find_free_keys(shared, orders, closing)));
+        let (mut claims, free_keys) =
+            self.pipeline.write_during(join(claim, OptionFuture::from(lookup))).await;
+        let checked = free_keys.map_or(Ok(()), |free_keys| self.check_keys(count, free_keys));
+        // This comes first even if all claims are given up, because a stored message's record must not expire.
         let release = release_claims_of_stored(self.shared, self.deliveries.make_contiguous(), &mut claims);
         self.pipeline.write_during(release).await;
+        if let Err(interrupted) = checked {
+            let leases = claims.into_iter().flatten().collect();
+            self.pipeline.write_during(Box::pin(Lease::release_all(leases))).await;
+            return Err(interrupted);
+        }
         admission.assign(&mut claims);
         for (item, claimed) in self.deliveries.iter_mut().zip(&claims) {
             item.offer_claim(claimed);
@@ -205,12 +220,22 @@ impl Lane<'_> {
         Ok(())
     }
 
+    /// Ends the turn unless the lookup has found the keys of the first `count` messages to be free.
+    fn check_keys(&mut self, count: usize, free_keys: Result<HashSet<u64>, StoreError>) -> Stage {
+        let free_keys =
+            free_keys.map_err(|error| HeadWaits(Disposition::Unsettled(Unsettled::Store(error))))?;
+        mark_free_keys(&mut self.deliveries, &free_keys);
+        let may_follow = |item: &InFlight| item.awaits_lookup() || item.awaits_handover();
+        if self.deliveries.iter().take(count).any(may_follow) { Err(HeadChanged) } else { Ok(()) }
+    }
+
     /// Returns how many messages in a row, from the head on, the next claim may include.
     fn claimable_count(&self) -> usize {
         let flow = &self.shared.flow;
         let max = if self.mode.is_enforced() { self.batch_size.current() } else { 1 };
         let is_ready = |item: &&InFlight| {
-            !item.message.awaits_decoding(flow) && !item.awaits_handover() && !item.awaits_lookup()
+            let needs_lookup_first = item.awaits_lookup() && !item.looks_up_during_claim();
+            !item.message.awaits_decoding(flow) && !item.awaits_handover() && !needs_lookup_first
         };
         let ready = self.deliveries.iter().take(self.loaded_count(max)).take_while(is_ready);
         if !self.shared.batches_have_distinct_keys() {
@@ -292,7 +317,8 @@ impl Lane<'_> {
         if self.shared.handover.is_none() {
             return false;
         }
-        if self.deliveries.front().is_some_and(InFlight::awaits_held_keys) {
+        let needs_keys_first = |head: &InFlight| head.awaits_held_keys() && !head.looks_up_during_claim();
+        if self.deliveries.front().is_some_and(needs_keys_first) {
             return true;
         }
         self.deliveries.iter().any(InFlight::awaits_handover) && !self.shared.flow.pause.is_paused()

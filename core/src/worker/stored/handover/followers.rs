@@ -63,7 +63,7 @@ pub(in crate::worker) async fn hand_over_followers(
     let head = deliveries.front_mut()?;
     let handovers = shared.held_keys_for(head)?;
     if head.awaits_lookup() {
-        if let Err(error) = look_up(flow, handovers, deliveries).await {
+        if let Err(error) = look_up(shared, deliveries).await {
             return Some(Disposition::Unsettled(Unsettled::Store(error)));
         }
     } else if !handovers.looks_up_keys && head.awaits_held_keys() {

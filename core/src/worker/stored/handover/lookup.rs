@@ -3,6 +3,9 @@
 //! The loop reports no rebalances or reconnects, so another replica may have blocked a key between any two messages.
 //! Loading all held keys that often would take longer the more keys are blocked.
 //!
+//! A single-write inbox asks concurrently with the claim, which saves a round trip. That claim is usually provisional,
+//! so it costs nothing to give it up if a key is blocked. Other stores ask first.
+//!
 //! If messages wait in place, no replica blocks a key. Such a loop only loads the keys that an earlier
 //! deployment has left, as other consumers do.
 //!
@@ -11,15 +14,21 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use super::{Handovers, ordered_queue};
+use super::ordered_queue;
+use crate::cancellation::Stop;
 use crate::error::StoreError;
-use crate::flow::Flow;
+use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 
 impl InFlight {
-    /// Returns whether the store must be asked about its key before it is claimed.
+    /// Returns whether the store must be asked about its key before it starts.
     pub(in crate::worker) fn awaits_lookup(&self) -> bool {
         self.order_to_look_up().is_some()
+    }
+
+    /// Returns whether it awaits a lookup that its claim need not wait for.
+    pub(in crate::worker) fn looks_up_during_claim(&self) -> bool {
+        self.shared.flow.tx.single_write.is_some() && self.awaits_lookup()
     }
 
     fn order_to_look_up(&self) -> Option<u64> {
@@ -30,36 +39,52 @@ impl InFlight {
 }
 
 /// Holds the blocked keys of `deliveries`, and marks the messages of the others. It ends early if the head is closing.
-pub(super) async fn look_up(
-    flow: &Flow,
-    handovers: &Handovers,
-    deliveries: &mut VecDeque<InFlight>,
-) -> Result<(), StoreError> {
-    let mut seen = HashSet::new();
-    let orders: Vec<_> = deliveries
-        .iter()
-        .filter_map(InFlight::order_to_look_up)
-        .filter(|order| seen.insert(*order))
-        .collect();
+pub(super) async fn look_up(shared: &Shared, deliveries: &mut VecDeque<InFlight>) -> Result<(), StoreError> {
+    let orders = orders_to_look_up(deliveries.iter());
     let Some(closing) = deliveries.front().map(InFlight::closing) else { return Ok(()) };
+    let free = find_free_keys(shared, orders, closing).await?;
+    mark_free_keys(deliveries, &free);
+    Ok(())
+}
+
+/// Returns the order hashes of the keys that `items` need to have looked up, each of them once.
+pub(in crate::worker) fn orders_to_look_up<'a>(items: impl Iterator<Item = &'a InFlight>) -> Vec<u64> {
+    let mut seen = HashSet::new();
+    items.filter_map(InFlight::order_to_look_up).filter(|order| seen.insert(*order)).collect()
+}
+
+/// Holds the blocked keys among `orders`, and returns the free ones. It finds none if `closing` ends it early.
+pub(in crate::worker) async fn find_free_keys(
+    shared: &Shared,
+    orders: Vec<u64>,
+    closing: Stop<'_>,
+) -> Result<HashSet<u64>, StoreError> {
+    let flow = &*shared.flow;
+    let mut free = HashSet::new();
+    let Some(handovers) = &shared.handover else { return Ok(free) };
     let call = ordered_queue(flow)?.first_entries(&flow.queue, orders.clone());
     let entries = tokio::select! {
         biased;
-        () = closing.requested() => return Ok(()),
+        () = closing.requested() => return Ok(free),
         entries = flow.client.call(call, flow.client.call_timeout()) => entries?,
     };
     // The keys that a large response leaves out are looked up in the next turn.
-    let mut free = HashSet::new();
     for (order, entry) in orders.into_iter().zip(entries) {
         match entry {
             Some(_) => handovers.held.hold(order),
             None => _ = free.insert(order),
         }
     }
+    Ok(free)
+}
+
+/// Marks the messages of the `free` keys. All `deliveries` must have been received before that lookup began.
+pub(in crate::worker) fn mark_free_keys(deliveries: &mut VecDeque<InFlight>, free: &HashSet<u64>) {
     for item in deliveries {
-        if let Some(order) = handovers.order(&item.message.delivery).filter(|order| free.contains(order)) {
+        let order =
+            item.shared.handover.as_ref().and_then(|handovers| handovers.order(&item.message.delivery));
+        if let Some(order) = order.filter(|order| free.contains(order)) {
             item.handover.free_order = Some(order);
         }
     }
-    Ok(())
 }
