@@ -281,7 +281,8 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
     }
 
     fn batch(&self, policy: &Policy) -> Option<(usize, Duration)> {
-        self.0.inner.batch(policy)
+        // A layer around a router is a layer around each route, and also sees the skipped messages.
+        self.0.inner.batch(policy).filter(|_| !self.0.inner.has_routes())
     }
 
     async fn run_batch(&self, batch: Batch<'_>) -> Result<Effects, Failure> {

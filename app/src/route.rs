@@ -4,16 +4,20 @@
 mod pattern;
 mod selector;
 
-use std::any::TypeId;
+use std::any::Any;
 use std::error::Error;
 use std::sync::{Arc, Once};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, LookupStore, NO_ROUTE, NO_TYPE, Running, with_hint};
+use einmal::adapt::{
+    AttemptTimer, Batch, Effects, LookupStore, NO_ROUTE, NO_TYPE, Routed, Running, run_routes, with_hint,
+};
 use einmal::claim::Claim;
 use einmal::store::tx_capacity::TxCapacity;
 use einmal::{
-    Context, DedupStore, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore, TxHandler,
+    Context, DedupStore, Delivery, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore,
+    TxHandler,
 };
 
 use self::selector::Selector;
@@ -41,8 +45,12 @@ use crate::middleware::{Layered, Next};
 /// ```
 ///
 /// Each route has its own state. Plain and transactional routes can be mixed, and in a `Service` only the
-/// transactional routes begin a transaction. Messages are routed one at a time, so a router forms no batches and
-/// shares no transactions. All routes share the worker's scope, so message IDs must be unique across types.
+/// transactional routes begin a transaction. All routes share the worker's scope, so message IDs must be unique across
+/// types. A router forms no batches.
+///
+/// With [`shared_tx`](einmal::PolicyBuilder::shared_tx), consecutive messages of a `Service`'s transactional routes
+/// share a transaction, which continues past skipped messages. A route without a transaction, or with `prepare`, a
+/// layer or batches, runs as it does without that setting, and so does a whole router that has a layer.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
@@ -212,21 +220,32 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
         Layered::new(self, &layer)
     }
 
+    fn find(&self, delivery: &Delivery) -> Result<Found, Failure> {
+        let message_type = self.selector.read(delivery)?;
+        let route = message_type.as_ref().and_then(|found| self.selector.find(&self.types, found));
+        let is_missing =
+            route.is_none() && message_type.is_none_or(|found| found.is_empty()) && delivery.data().is_some();
+        Ok(self.missing.filter(|_| is_missing).map_or(Found::Route(route), Found::NoType))
+    }
+
     /// Returns the index of the message's route.
     fn select(&self, context: &Context) -> Result<Option<usize>, Failure> {
-        let message_type = self.selector.read(context)?;
-        let route = message_type.as_ref().and_then(|found| self.selector.find(&self.types, found));
-        let is_missing = route.is_none()
-            && message_type.is_none_or(|found| found.is_empty())
-            && context.delivery().data().is_some();
-        match self.missing.filter(|_| is_missing) {
-            Some(choice) => {
+        match self.find(context.delivery())? {
+            Found::NoType(choice) => {
                 let reason = format!("{NO_TYPE} {} (see `Router::missing_type`)", self.selector);
                 Err(choice.failure(with_hint(reason, context.delivery())))
             }
-            None => Ok(route),
+            Found::Route(route) => Ok(route),
         }
     }
+}
+
+/// What a router has found for a message.
+enum Found {
+    /// The index of its route, or `None` for the fallback.
+    Route(Option<usize>),
+    /// It has no type, and this is what happens to it.
+    NoType(Unknown),
 }
 
 impl Unknown {
@@ -379,10 +398,10 @@ impl<S: DedupStore, Routes: IntoRoutes<S>, Fallback: IntoHandler<S>> IntoHandler
     fn into_run(self, store: &S) -> RouterRun {
         let routes = self.routes.into_runs(store);
         let fallback = Box::new(self.fallback.into_run(store));
-        let has_own_fallback = TypeId::of::<Fallback::Run>() != TypeId::of::<OnUnknown>();
+        let unknown = (&*fallback as &dyn Any).downcast_ref::<OnUnknown>().map(|unknown| unknown.choice);
         RouterRun(
             Router { selector: self.selector, types: self.types, missing: self.missing, routes, fallback },
-            has_own_fallback,
+            unknown,
         )
     }
 }
@@ -391,14 +410,14 @@ impl<S: DedupStore, Routes: IntoRoutes<S>, Fallback: IntoHandler<S>> IntoHandler
 #[allow(missing_debug_implementations, reason = "nobody outside can name it")]
 pub struct RouterRun(
     Router<Vec<Box<dyn Run>>, Box<dyn Run>>,
-    /// Whether the fallback is a handler of the user's, which can have an effect.
-    bool,
+    /// `None` if the fallback is a handler of the user's, which can have an effect.
+    Option<Unknown>,
 );
 
 impl RouterRun {
     /// Returns the user's handlers.
     fn handlers(&self) -> impl Iterator<Item = &dyn Run> {
-        self.0.routes.iter().chain(self.1.then_some(&self.0.fallback)).map(|handler| &**handler)
+        self.0.routes.iter().chain(self.1.is_none().then_some(&self.0.fallback)).map(|handler| &**handler)
     }
 }
 
@@ -414,6 +433,33 @@ impl Run for RouterRun {
             let route = self.0.select(&context)?.and_then(|index| self.0.routes.get(index));
             route.unwrap_or(&self.0.fallback).run_within(context, claim, timer).await
         })
+    }
+
+    fn batch(&self, policy: &Policy) -> Option<(usize, Duration)> {
+        // A handler that begins with its transaction has no `prepare`, no layer and no batches of its own.
+        let mut sharing =
+            self.handlers().filter(|handler| handler.begins_immediately() || handler.has_routes());
+        sharing.find_map(|handler| handler.batch(policy))
+    }
+
+    async fn run_batch(&self, batch: Batch<'_>) -> Result<Effects, Failure> {
+        run_routes(self, batch).await
+    }
+
+    fn has_routes(&self) -> bool {
+        true
+    }
+
+    fn route(&self, delivery: &Delivery) -> Routed<'_> {
+        match self.0.find(delivery) {
+            Ok(Found::NoType(Unknown::Skip)) => Routed::Skipped,
+            Ok(Found::Route(None)) if self.1 == Some(Unknown::Skip) => Routed::Skipped,
+            Ok(Found::Route(index)) => {
+                let route = index.and_then(|index| self.0.routes.get(index));
+                route.unwrap_or(&self.0.fallback).route(delivery)
+            }
+            Ok(Found::NoType(_)) | Err(_) => Routed::Single,
+        }
     }
 
     fn uses_transactions(&self) -> bool {
@@ -437,7 +483,7 @@ impl Run for RouterRun {
         match index.and_then(|index| self.0.routes.get(index)) {
             // A route or a fallback can be another router.
             Some(route) => route.__private_is_unrouted(context),
-            None => !self.1 || self.0.fallback.__private_is_unrouted(context),
+            None => self.1.is_some() || self.0.fallback.__private_is_unrouted(context),
         }
     }
 

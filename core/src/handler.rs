@@ -6,6 +6,7 @@ mod context;
 mod effect;
 mod provisional;
 mod recover;
+pub(crate) mod route;
 mod run;
 pub(crate) mod shared_tx;
 mod steps;

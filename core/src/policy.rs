@@ -387,6 +387,9 @@ impl PolicyBuilder {
     /// Use it for a [`TxHandler`](crate::TxHandler) that returns within milliseconds. Effects outside the transaction
     /// can repeat for all of its messages. Locks and transaction settings carry over to the next message.
     ///
+    /// In a `Service`, the transactional routes of a `Router` share transactions too, unless they have `prepare`, a
+    /// layer or batches.
+    ///
     /// A transaction takes no further messages after 100 ms. On PostgreSQL each handler has a savepoint, so a failure
     /// rolls back only its own writes. The messages are bisected and run again after a panic, a deadlock or a refused
     /// commit, and on an embedded store after any failure.

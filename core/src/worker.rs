@@ -202,12 +202,21 @@ struct BatchLimits {
     /// Whether a batch has only one message of each key, because the handler could complete it after an earlier one
     /// has failed.
     has_distinct_keys: bool,
+    /// Whether the route of each message decides if it joins a batch.
+    is_routed: bool,
 }
 
 impl Shared {
     /// Returns the limits of a batch in `mode`. Batches are formed only under `Enforce`.
     fn batch(&self, mode: Mode) -> Option<BatchLimits> {
         self.batch.filter(|_| mode.is_enforced())
+    }
+
+    /// Returns the size of a batch if every message can join one. If a route can't share a transaction, any message may
+    /// need a handler slot of its own.
+    fn uniform_batch_len(&self) -> Option<usize> {
+        let batch = self.batch?;
+        (!batch.is_routed || self.handler.begins_immediately()).then_some(batch.max_len)
     }
 
     fn batches_have_distinct_keys(&self) -> bool {
@@ -284,6 +293,7 @@ impl Worker {
             max_len,
             linger,
             has_distinct_keys,
+            is_routed: handler.has_routes(),
         });
         let slots = Arc::new(Semaphore::new(limits.handlers));
         let by_partition = order_rule.orders_by_key();

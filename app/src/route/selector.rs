@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use einmal::adapt::read_json;
 use einmal::format::Event;
-use einmal::{Context, Failure};
+use einmal::{Delivery, Failure};
 use serde_json::Value;
 
 use crate::extract::last_header;
@@ -38,19 +39,19 @@ impl Selector {
     }
 
     /// Returns the message's type, or `None` if it has none.
-    pub(super) fn read<'a>(&self, context: &'a Context) -> Result<Option<Cow<'a, str>>, Failure> {
-        let header = |name: &str| std::str::from_utf8(last_header(context.delivery(), name)?).ok();
+    pub(super) fn read<'a>(&self, delivery: &'a Delivery) -> Result<Option<Cow<'a, str>>, Failure> {
+        let header = |name: &str| std::str::from_utf8(last_header(delivery, name)?).ok();
         let is_structured = || {
             let start =
                 header("content-type").and_then(|value| value.trim_start().get(..STRUCTURED_MODE.len()));
             start.is_some_and(|start| start.eq_ignore_ascii_case(STRUCTURED_MODE))
         };
-        let decoded = context.delivery().event().and_then(Event::event_type);
+        let decoded = delivery.event().and_then(Event::event_type);
         Ok(match self {
-            Self::Topic => Some(Cow::Borrowed(context.delivery().position().source())),
+            Self::Topic => Some(Cow::Borrowed(delivery.position().source())),
             #[cfg(feature = "amqp")]
             Self::RoutingKey => {
-                let message = context.delivery().original::<einmal_amqp::AmqpMessage>();
+                let message = delivery.original::<einmal_amqp::AmqpMessage>();
                 message
                     .map(|message| &*message.routing_key)
                     .or_else(|| header("einmal-routing-key"))
@@ -60,20 +61,20 @@ impl Selector {
             Self::EventType => decoded.map(Cow::Borrowed),
             Self::CloudEventType if is_structured() => match decoded {
                 Some(name) => Some(Cow::Borrowed(name)),
-                None => json_field(context, "type")?.map(Cow::Owned),
+                None => json_field(delivery, "type")?.map(Cow::Owned),
             },
             // The headers come first, because the data can be in a format with types of its own, such as Avro.
             Self::CloudEventType => TYPE_HEADERS.into_iter().find_map(header).or(decoded).map(Cow::Borrowed),
-            Self::JsonField(field) => json_field(context, field)?.map(Cow::Owned),
+            Self::JsonField(field) => json_field(delivery, field)?.map(Cow::Owned),
         })
     }
 }
 
-fn json_field(context: &Context, field: &str) -> Result<Option<String>, Failure> {
-    if context.delivery().data().is_none() {
+fn json_field(delivery: &Delivery, field: &str) -> Result<Option<String>, Failure> {
+    if delivery.data().is_none() {
         return Ok(None);
     }
-    let payload: Value = context.json()?;
+    let payload: Value = read_json(delivery)?;
     Ok(match if field.starts_with('/') { payload.pointer(field) } else { payload.get(field) } {
         Some(Value::String(text)) => Some(text.clone()),
         Some(value @ (Value::Number(_) | Value::Bool(_))) => Some(value.to_string()),

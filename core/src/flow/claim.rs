@@ -42,7 +42,8 @@ pub(crate) enum NoLease {
     /// The message duplicates an earlier one in its ordered batch. If that one completes, its outcome is put in this
     /// cell.
     Duplicate(Arc<OnceLock<Outcome>>),
-    /// The lease ended when a [batch](super::execution::batch) committed the message's outcome. Only the acknowledgement is left.
+    /// The lease ended when a [batch](super::execution::batch) committed the message's outcome, or the batch has skipped
+    /// this duplicate. Only the acknowledgement is left.
     SettledByBatch(Settled),
     /// The key is claimed elsewhere, or its next attempt is not due. The claim can be tried again after this time.
     Wait(Later, Duration),

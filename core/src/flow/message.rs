@@ -10,6 +10,8 @@ use futures_util::FutureExt;
 
 use super::Flow;
 use super::admission::decode;
+use super::execution::batch::routes::Sharing;
+use crate::handler::Run;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
@@ -26,6 +28,8 @@ pub(crate) struct Message {
     identified: Option<Identified>,
     /// See [`adopt_fingerprint`](Self::adopt_fingerprint).
     adopted_fingerprint: OnceLock<Box<Fingerprint>>,
+    /// Cached, because choosing a route can parse the payload.
+    sharing: OnceLock<Sharing>,
     /// `None` for a delivery from a broker or a caller.
     queued: Option<Arc<QueuedEntry>>,
     /// Whether this delivery was already counted, by `Observe` mode or as unusable.
@@ -52,6 +56,7 @@ impl Message {
             is_retried_by_caller: false,
             identified: None,
             adopted_fingerprint: OnceLock::new(),
+            sharing: OnceLock::new(),
             queued: None,
             retry_history: Mutex::new(None),
             observed: AtomicBool::new(false),
@@ -84,6 +89,7 @@ impl Message {
         if self.awaits_decoding(flow) {
             let _decoding = self.queued.as_ref().map(|entry| entry.ticket.decoding(&*flow.clock));
             self.delivery = Box::pin(decode::one_event(flow, &self.delivery)).await?;
+            self.sharing = OnceLock::new();
         }
         if self.identified.is_none() {
             let identifier = &flow.identifier;
@@ -135,6 +141,16 @@ impl Message {
     /// Returns whether the format or the tombstone policy is known to skip the message.
     pub(crate) fn is_skipped(&self, flow: &Flow) -> bool {
         self.no_id().is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id))
+    }
+
+    /// Returns what the message's route means for a shared transaction. The delivery must have its content and its view.
+    pub(crate) fn sharing(&self, router: &dyn Run) -> Sharing {
+        *self.sharing.get_or_init(|| Sharing::new(router, &self.delivery))
+    }
+
+    /// Like [`sharing`](Self::sharing), but returns `None` instead of reading the delivery.
+    pub(crate) fn known_sharing(&self) -> Option<Sharing> {
+        self.sharing.get().copied()
     }
 
     pub(crate) const fn queued(&self) -> Option<&Arc<QueuedEntry>> {

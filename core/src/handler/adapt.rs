@@ -2,11 +2,16 @@
 
 use std::error::Error;
 
+use serde::de::DeserializeOwned;
+
 use super::Failure;
 pub use super::provisional::LookupStore;
+pub use super::route::{Routed, SharedRoute, run_routes};
 pub use super::run::{Batch, Effects, Running};
 pub use super::timer::AttemptTimer;
+use crate::message::delivery::Delivery;
 pub use crate::message::format::hint::with_hint;
+use crate::message::payload;
 
 /// The start of the reason for a payload that can't be deserialized.
 pub const UNREADABLE: &str = "the payload can't be read";
@@ -41,6 +46,16 @@ impl AnyError for Failure {
     fn into_failure(self) -> Failure {
         self
     }
+}
+
+/// Like [`Context::json`](super::Context::json), for a message that has no context yet.
+///
+/// # Errors
+/// Returns a rejection if the payload is not JSON of this type.
+pub fn read_json<T: DeserializeOwned>(delivery: &Delivery) -> Result<T, Failure> {
+    let json = delivery.json().map(AsRef::as_ref);
+    let read = payload::for_handler(json, delivery.is_decoded());
+    read.map_err(|error| Failure::reject(with_hint(format!("{UNREADABLE}: {error}"), delivery)))
 }
 
 /// Returns a failure that has the same effect on the message as `failure`, but no error.

@@ -9,15 +9,13 @@ use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-use super::adapt::UNREADABLE;
+use super::adapt::read_json;
 use super::{Failure, Journal, Provisional, Steps};
 use crate::cancellation::Signal;
 use crate::claim::{Claim, Fence};
 use crate::error::{InvalidSetting, StoreError};
 use crate::message::delivery::{Delivery, Position};
-use crate::message::format::hint::with_hint;
 use crate::message::id::DedupKey;
-use crate::message::payload;
 use crate::mode::Mode;
 use crate::outbox::{Message, OutboxMonitor, SendError, Sender};
 use crate::store::queue::EntryId;
@@ -152,9 +150,7 @@ impl Context {
     /// Returns a rejection if the payload is not JSON of this type, because a retry would not help. The reason names
     /// the problem, its location and the field's path, but none of the content.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        let json = self.0.delivery.json().map(AsRef::as_ref);
-        let read = payload::for_handler(json, self.0.delivery.is_decoded());
-        read.map_err(|error| Failure::reject(with_hint(format!("{UNREADABLE}: {error}"), &self.0.delivery)))
+        read_json(&self.0.delivery)
     }
 
     /// Returns the producer's trace context. See [`Delivery::traceparent`].

@@ -10,10 +10,12 @@ use tracing::Span;
 
 use super::adapt::PERMANENT;
 use super::effect::{Commit, OpenTransaction};
+use super::route::{Routed, run_routes};
 use super::{Answers, AttemptTimer, Context, Effect, Failure, FailureKind, Handler, LookupStore, TxHandler};
 use crate::claim::Claim;
 use crate::clock::Clock;
 use crate::error::{ErrorChain, InvalidSetting, StoreError, StoreErrorKind};
+use crate::message::delivery::Delivery;
 use crate::policy::Policy;
 use crate::store::transactional::TransactionalStore;
 use crate::store::tx_capacity::TxCapacity;
@@ -44,6 +46,19 @@ pub trait Run: Send + Sync + 'static {
     #[doc(hidden)]
     async fn run_batch(&self, _: Batch<'_>) -> Result<Effects, Failure> {
         Err(Failure::retry("the handler takes no batches"))
+    }
+
+    /// Returns whether this is a router, whose batches take only the messages that [`route`](Self::route) allows.
+    #[doc(hidden)]
+    fn has_routes(&self) -> bool {
+        false
+    }
+
+    /// Returns where this message goes if the handler is a router, or one of its routes. A wrapper that runs code of
+    /// its own must not forward this call.
+    #[doc(hidden)]
+    fn route(&self, _: &Delivery) -> Routed<'_> {
+        Routed::Single
     }
 
     /// Returns whether the handler's transactions run on a database server, and can commit transitions of several
@@ -260,7 +275,11 @@ impl<S: TransactionalStore, H: TxHandler<S>> Run for InTx<S, H> {
     }
 
     async fn run_batch(&self, batch: Batch<'_>) -> Result<Effects, Failure> {
-        self.run_shared(batch).await
+        run_routes(self, batch).await
+    }
+
+    fn route(&self, _: &Delivery) -> Routed<'_> {
+        Routed::Shared(self)
     }
 
     fn uses_transactions(&self) -> bool {

@@ -1,11 +1,15 @@
 //! Runs the handlers of several messages in one transaction, one after the other.
 
+use std::any::Any;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use tracing::Instrument;
 
+use super::route::SharedRoute;
 use super::run::{Batch, Effects, InTx};
-use super::{Answers, Failure, FailureKind, TxHandler};
+use super::{Answers, Context, Failure, FailureKind, Reply, TxHandler};
 use crate::store::transactional::TransactionalStore;
 use crate::unwind::{Caught, drop_caught};
 
@@ -23,15 +27,16 @@ struct Progress {
     unchecked: std::ops::Range<usize>,
 }
 
-impl<S: TransactionalStore, H: TxHandler<S>> InTx<S, H> {
-    pub(super) async fn run_shared(&self, batch: Batch<'_>) -> Result<Effects, Failure> {
+#[async_trait]
+impl<S: TransactionalStore, H: TxHandler<S>> SharedRoute for InTx<S, H> {
+    async fn run_shared(&self, batch: Batch<'_>, routes: &[&dyn SharedRoute]) -> Result<Effects, Failure> {
         let mut tx = match self.begin(&batch).await {
             Ok(tx) => tx,
             Err(failed) => return Ok(failed),
         };
         batch.time_limit.store_call(self.store.__private_add_guard(tx.get())).await?;
         let mut progress = Progress::default();
-        let may_commit = Caught::new(Box::pin(self.run_each(&batch, tx.get(), &mut progress))).await;
+        let may_commit = Caught::new(Box::pin(self.run_each(&batch, routes, tx.get(), &mut progress))).await;
         let is_open = batch.time_limit.store_call(self.store.__private_remove_guard(tx.get())).await;
         if let Ok(false) = is_open {
             drop_caught((may_commit, progress.results));
@@ -44,20 +49,35 @@ impl<S: TransactionalStore, H: TxHandler<S>> InTx<S, H> {
         Ok(self.effects(progress.results, tx))
     }
 
+    fn handle_in<'a>(
+        &'a self,
+        context: Context,
+        tx: &'a mut (dyn Any + Send),
+    ) -> BoxFuture<'a, Result<Reply, Failure>> {
+        match tx.downcast_mut::<S::Tx>() {
+            Some(tx) => self.handler.handle(context, tx),
+            None => Box::pin(std::future::ready(Err(Failure::retry("the routes have different stores")))),
+        }
+    }
+}
+
+impl<S: TransactionalStore, H: TxHandler<S>> InTx<S, H> {
     /// Returns whether the transaction may be committed. An error applies to the whole batch.
     async fn run_each(
         &self,
         batch: &Batch<'_>,
+        routes: &[&dyn SharedRoute],
         tx: &mut S::Tx,
         progress: &mut Progress,
     ) -> Result<bool, Failure> {
         let until = batch.clock.monotonic() + MAX_TIME;
         for (index, (context, span)) in batch.contexts.iter().zip(batch.spans).enumerate() {
+            let Some(&route) = routes.get(index) else { break };
             if batch.has_savepoints {
                 batch.time_limit.store_call(self.store.savepoint(tx, index)).await?;
             }
             progress.unchecked.end = index + 1;
-            let result = self.handler.handle(context.clone(), tx).instrument(span.clone()).await;
+            let result = route.handle_in(context.clone(), &mut *tx).instrument(span.clone()).await;
             let is_last = (result.is_err() && batch.in_order) || batch.clock.monotonic() >= until;
             let result = self.translate(result, tx, context.claim()).await;
             // A refusal shows that the transaction was still open when this handler started.

@@ -216,7 +216,8 @@ fn warn_of_unused_batching(flow: &Flow, handler: &dyn Run) {
         tracing::warn!(
             target: "einmal::idempotent",
             %scope,
-            "`shared_tx` has no effect: it needs a transactional handler of single messages, without a router or `prepare`"
+            "`shared_tx` has no effect: it needs a transactional handler of single messages without `prepare`. Behind a \
+             router, neither that handler nor the router may have a layer"
         );
     }
 }

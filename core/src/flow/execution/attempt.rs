@@ -92,7 +92,7 @@ pub(in crate::flow) async fn attempt(
     match std::mem::take(&mut lease.batch_role) {
         BatchRole::Ran(ran) => return ran.map(|(reply, context)| (reply.into(), context)),
         BatchRole::HeldBack => return Err(AttemptError::HeldBack),
-        BatchRole::Open | BatchRole::Last | BatchRole::Single | BatchRole::Isolated => {}
+        BatchRole::Open | BatchRole::Last | BatchRole::Single | BatchRole::Isolated | BatchRole::Skipped => {}
     }
     if let Stage::DeadLetter(reason) = &lease.claim().stage {
         return Err(AttemptError::DeadLetterPending(reason.clone()));

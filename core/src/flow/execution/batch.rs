@@ -13,6 +13,7 @@
 
 mod refusal;
 mod results;
+pub(crate) mod routes;
 pub(in crate::flow) mod searches;
 
 use std::sync::Arc;
@@ -62,6 +63,8 @@ pub(in crate::flow) enum BatchRole {
     Single,
     /// Bisection has left it by itself.
     Isolated,
+    /// Its router [skips](routes) it. It joins no batch, and ends none.
+    Skipped,
     /// Its batch did not [start](super::start).
     HeldBack,
     /// It has run in a batch, with this result.
@@ -107,6 +110,11 @@ pub(crate) fn can_share_call(flow: &Flow, claimed: &Claimed) -> bool {
 /// Returns whether the batch of `claimed` did not start, so that it needs a new admission.
 pub(crate) const fn is_held_back(claimed: &Claimed) -> bool {
     matches!(claimed, Ok(Lease { batch_role: BatchRole::HeldBack, .. }))
+}
+
+/// Returns whether a batch has passed over `claimed`, because its router skips it.
+pub(crate) const fn is_skipped(claimed: &Claimed) -> bool {
+    matches!(claimed, Ok(Lease { batch_role: BatchRole::Skipped, .. }))
 }
 
 /// Returns whether the handler has yet to run for `claimed`.
@@ -189,6 +197,9 @@ pub(crate) async fn run(
     }
     if flow.policy.on_late() != OnLate::Run {
         exclude_late_messages(flow, &mut members);
+    }
+    if handler.has_routes() {
+        routes::assign_roles(flow, handler, &mut members);
     }
     // A long search could exceed the broker's deadline, unless `until` ends it or the messages are in the store.
     let has_deadline = until.is_none() && members.first().is_some_and(|first| !first.message.is_queued());
@@ -386,6 +397,7 @@ fn form_batch<'m, 'a>(
                 }
             }
             Err(NoLease::Completed(_) | NoLease::Failed(_) | NoLease::Duplicate(_) | NoLease::Skipped) => {}
+            Ok(Lease { batch_role: BatchRole::Skipped, .. }) | Err(NoLease::SettledByBatch(_)) => {}
             _ if order == Order::Strict || batch.is_empty() => break,
             _ => {}
         }

@@ -13,6 +13,7 @@ use crate::flow::Message;
 use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Later, Settled, Unsettled};
 use crate::flow::execution::batch::BatchMember;
+use crate::flow::execution::batch::routes::Sharing;
 use crate::store::queue::MAX_RUN;
 use crate::store::queued_entry::EntryKind;
 use crate::unwind::caught_at;
@@ -116,6 +117,25 @@ impl InFlight {
     pub(in crate::worker) fn batch_member<'a>(&'a mut self, claimed: &'a mut Claimed) -> BatchMember<'a> {
         self.record_claim(claimed);
         BatchMember { claimed, message: &self.message, stop: self.stop(), starter: self.starter() }
+    }
+
+    /// Returns how this message takes part in batches. While its route can't be read, it is expected to join one.
+    pub(in crate::worker) fn sharing(&self) -> Sharing {
+        let Shared { flow, handler, batch, .. } = &*self.shared;
+        match batch {
+            None => Sharing::Single,
+            Some(batch) if !batch.is_routed => Sharing::Joins,
+            Some(_) if self.message.is_skipped(flow) => Sharing::Skipped,
+            Some(_) if self.is_offloaded() || self.message.awaits_decoding(flow) => {
+                self.message.known_sharing().unwrap_or(Sharing::Joins)
+            }
+            Some(_) => self.message.sharing(&**handler),
+        }
+    }
+
+    /// Returns whether this message runs outside of any batch.
+    pub(in crate::worker) fn runs_singly(&self) -> bool {
+        self.sharing() == Sharing::Single
     }
 
     /// Lingers for more messages while the batch is not full. This delivery is the first of its `batch_len` messages.

@@ -8,6 +8,8 @@
 //! | The key has only a few messages. | `Unordered::run_concurrently`, one message at a time ([`singles`]). |
 //! | The key has a backlog, is slow, or must wait for anything but a slot. | A [lane](super::lane) of its own. |
 //!
+//! Behind a router, the [route](routes) of the key's next message decides whether the first case applies.
+//!
 //! A message that can't finish in the first two ways moves into the store if it has durable retries. Otherwise it
 //! returns to the gate and waits in its key's own lane, as it does under plain `Lanes::Key`, which has no gate.
 //!
@@ -16,6 +18,7 @@
 
 mod batches;
 mod keys;
+mod routes;
 mod singles;
 
 use std::sync::Arc;
@@ -25,6 +28,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use self::batches::{Batches, PartitionId};
 use self::keys::{Key, Keys};
+use self::routes::ByRoute;
 use self::singles::Singles;
 use super::ordering::LaneId;
 use super::unordered::Unordered;
@@ -92,9 +96,13 @@ impl KeyGate {
     ) -> Self {
         let (sender, events) = unbounded_channel();
         let keys = Keys::new(Arc::clone(shared), tasks.clone(), sender.clone());
+        let singles = || Singles::new(Arc::clone(unordered));
         match shared.batch {
+            Some(batch) if batch.is_routed => {
+                tasks.spawn(run(keys, ByRoute { batches: Batches::new(batch), singles: singles() }, events));
+            }
             Some(batch) => tasks.spawn(run(keys, Batches::new(batch), events)),
-            None => tasks.spawn(run(keys, Singles::new(Arc::clone(unordered)), events)),
+            None => tasks.spawn(run(keys, singles(), events)),
         }
         Self(sender)
     }

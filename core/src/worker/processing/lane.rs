@@ -145,7 +145,9 @@ struct Lane<'a> {
     is_slow: bool,
     /// The claims of the current batch whose messages have not been handled yet.
     claims: std::vec::IntoIter<Claimed>,
-    /// The maximum size of a claim batch, and the maximum number of outcomes in flight.
+    /// Whether the messages of the current turn run outside of any batch. Behind a router, this changes between turns.
+    runs_singly: bool,
+    /// The maximum number of outcomes in flight, and of messages in a claim that is not for a batch.
     depth: usize,
     batch_size: BatchSize,
     pipeline: Pipeline<'a>,
@@ -173,13 +175,14 @@ impl Drop for Lane<'_> {
 
 impl<'a> Lane<'a> {
     fn new(shared: &'a Shared, queues: &'a TaskQueues<LaneId, InFlight>, id: &'a LaneId) -> Self {
-        let depth = shared.batch.map_or(shared.flow.policy.pipeline(), |batch| batch.max_len);
+        let depth = shared.uniform_batch_len().unwrap_or(shared.flow.policy.pipeline());
         Self {
             shared,
             deliveries: VecDeque::new(),
             backlog: Backlog { queues, id, clock: &*shared.flow.clock, can_offload: false },
             is_slow: shared.slow_lanes.contains(id),
             claims: Vec::new().into_iter(),
+            runs_singly: shared.batch.is_none(),
             depth,
             batch_size: BatchSize::new(depth),
             pipeline: Pipeline::new(shared, Order::Strict),
@@ -194,13 +197,23 @@ impl<'a> Lane<'a> {
 
     /// Returns whether a batch handler or a shared transaction takes the messages of the current turn.
     fn in_batches(&self) -> bool {
-        self.shared.batch(self.mode).is_some()
+        !self.runs_singly && self.shared.batch(self.mode).is_some()
+    }
+
+    /// Returns the size of a batch, or 0 if the handler takes none.
+    fn batch_len(&self) -> usize {
+        self.shared.batch.map_or(0, |batch| batch.max_len)
+    }
+
+    /// Returns the most messages that the next claim can include, whatever their routes are.
+    fn look_ahead(&self) -> usize {
+        self.batch_size.current().max(self.batch_len())
     }
 
     /// Takes deliveries from the lane's queue, until the lane has as many as one claim can include.
     fn fill(&mut self) {
         let Backlog { queues, id, .. } = self.backlog;
-        let missing = self.depth.saturating_sub(self.deliveries.len());
+        let missing = self.depth.max(self.batch_len()).saturating_sub(self.deliveries.len());
         queues.take(id, missing, |item| self.deliveries.push_back(item));
     }
 

@@ -38,17 +38,20 @@ const MAX_WRITE_BATCH: usize = 1024;
 /// How long the dispatcher, once it has a slot, waits for more. This applies to stores on which each claim call is
 /// expensive.
 pub(in crate::worker) const SLOT_LINGER: Duration = Duration::from_millis(4);
+/// The queue of the deliveries that can join a batch.
+const BATCH_QUEUE: usize = 0;
+/// The first of the queues for all other deliveries.
+const SINGLES_QUEUE: usize = 1;
 /// After this time, a task yields before it runs the next handler.
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
 pub(in crate::worker) struct Unordered {
     shared: Arc<Shared>,
     tasks: Spawner,
-    /// The deliveries that wait for a slot. Each is identified already, or cheap to identify. All are in queue 0,
-    /// unless `competes_with_lanes` is set.
+    /// The deliveries that wait for a slot. Each is identified already, or cheap to identify.
     ready: TaskQueues<usize, InFlight>,
-    /// Set if lanes wait for the same slots. Each message then gets its own queue, because a shared queue would get
-    /// only one lane's share of the slots.
+    /// Set if lanes wait for the same slots. Each message that joins no batch then gets its own queue, because a shared
+    /// queue would get only one lane's share of the slots.
     competes_with_lanes: bool,
     /// The outcomes that wait for the writer, in a single queue.
     outcomes: TaskQueues<(), PendingOutcome>,
@@ -69,7 +72,6 @@ impl Unordered {
         tasks: Spawner,
         competes_with_lanes: bool,
     ) -> Arc<Self> {
-        let competes_with_lanes = competes_with_lanes && shared.batch.is_none();
         Arc::new(Self {
             shared,
             tasks,
@@ -124,7 +126,11 @@ impl Unordered {
     }
 
     fn enqueue(self: &Arc<Self>, items: impl IntoIterator<Item = InFlight>) {
-        let queue_of = |item: &InFlight| if self.competes_with_lanes { item.budget_index } else { 0 };
+        let queue_of = |item: &InFlight| match item.runs_singly() {
+            false => BATCH_QUEUE,
+            true if self.competes_with_lanes => SINGLES_QUEUE + item.budget_index,
+            true => SINGLES_QUEUE,
+        };
         let new_queues = self.ready.push(items.into_iter().map(|item| (queue_of(&item), item)));
         for queue in new_queues {
             self.tasks.spawn(Arc::clone(self).dispatch(queue));

@@ -97,7 +97,8 @@ impl Demand {
         let max_batch = held.subscription.max_batch;
         let load = &mut held.load;
         let capacity = load.capacity(limits);
-        let per_slot = consumer.shared.batch(flow.mode.get()).map_or(1, |batch| batch.max_len);
+        let per_slot =
+            consumer.shared.uniform_batch_len().filter(|_| flow.mode.get().is_enforced()).unwrap_or(1);
         let prefetch = load.prefetch(now);
         // A message or lane that waits for its retry needs no slot. In a single lane, it blocks all others.
         let (target, busy, queued) = match consumer.config.lanes {

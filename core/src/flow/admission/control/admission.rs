@@ -169,6 +169,14 @@ impl Admission {
         drop(self.split(self.unspent));
     }
 
+    /// Takes a message that calls nothing out of its batch, so that it does not count against the rate limit.
+    pub(in crate::flow) fn leave_batch(&mut self) {
+        if let Some(size) = self.unstarted_batch.take() {
+            size.store(size.load(Ordering::Relaxed).saturating_sub(1), Ordering::Relaxed);
+            self.refund(0);
+        }
+    }
+
     /// Returns whether the worker was paused or its breaker has opened since, so that no further message may start.
     pub(in crate::flow) fn is_revoked(&self, flow: &Flow) -> bool {
         flow.pause.is_paused()

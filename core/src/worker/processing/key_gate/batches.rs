@@ -82,7 +82,7 @@ enum SlotRequest {
 }
 
 impl Batches {
-    pub(super) fn new(BatchLimits { max_len: max, linger, has_distinct_keys }: BatchLimits) -> Self {
+    pub(super) fn new(BatchLimits { max_len: max, linger, has_distinct_keys, .. }: BatchLimits) -> Self {
         let max_per_key = if has_distinct_keys { 1 } else { usize::MAX };
         Self { max, max_per_key, linger, partitions: BTreeMap::new(), slot_requests: FuturesUnordered::new() }
     }
@@ -102,8 +102,9 @@ impl Partition {
         while items.len() < max
             && let Some(key) = self.ready.pop_front()
         {
-            self.messages -=
-                keys.take(key, max_per_key.min(max - items.len()), now, &mut items).min(max_per_key);
+            let limit = max_per_key.min(max - items.len());
+            let count = keys.get(key).map_or(limit, |key| key.batch_len(limit));
+            self.messages -= keys.take(key, count, now, &mut items).min(max_per_key);
         }
         if let Some(first) = items.first().filter(|_| items.len() < max && max_per_key > 1) {
             first.warn_if_capped(max, false);

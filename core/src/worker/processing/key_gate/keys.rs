@@ -39,6 +39,13 @@ pub(super) struct Key {
     wait_reason: Option<Box<Disposition>>,
 }
 
+impl Key {
+    /// Returns how many of its next messages, from one to `max`, can go into one batch.
+    pub(super) fn batch_len(&self, max: usize) -> usize {
+        1 + self.waiting.iter().take(max).skip(1).take_while(|item| !item.runs_singly()).count()
+    }
+}
+
 enum State {
     /// It is about to be [routed](Keys::route).
     Free,

@@ -35,7 +35,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::coop::unconstrained;
 
 use super::keys::{Key, Keys};
-use super::{ReadyKeys, prefers_lane};
+use super::{MIN_LANE_BACKLOG, ReadyKeys};
 use crate::flow::admission::control::Admission;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
@@ -158,7 +158,8 @@ impl ReadyKeys for Singles {
         let (Some(Key { id, waiting, .. }), Some(head)) = (keys.get(key), keys.head(key)) else {
             return false;
         };
-        let needs_lane = prefers_lane(&keys.shared, waiting.len())
+        let backlog = waiting.iter().take(MIN_LANE_BACKLOG).take_while(|item| item.runs_singly());
+        let needs_lane = backlog.count() == MIN_LANE_BACKLOG
             || keys.shared.slow_lanes.contains(id)
             || head.is_offloaded()
             || !keys.shared.flow.identifier.is_cheap(&head.message.delivery)

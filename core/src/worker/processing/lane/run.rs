@@ -159,11 +159,12 @@ impl Lane<'_> {
 
     /// Handles the head with its claim, and then either settles it or passes its outcome to the pipeline.
     async fn run_head(&mut self) -> Option<Blocked> {
+        let in_batches = self.in_batches();
         let Self { shared, deliveries, backlog, claims, pipeline, streak, mode, .. } = self;
         let mut claimed = claims.next()?;
         let (head, behind) = deliveries.make_contiguous().split_first_mut()?;
         // A batch handler may have run the messages behind the head already.
-        let behind = if shared.batch(*mode).is_some() { &mut [] } else { behind };
+        let behind = if in_batches { &mut [] } else { behind };
         head.record_claim(&claimed);
         let message = &head.message;
         let signals = head.signals();

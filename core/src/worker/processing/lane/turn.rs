@@ -13,6 +13,7 @@ use crate::flow::admission::control::Admission;
 use crate::flow::claim::{self, Starting, Subject};
 use crate::flow::disposition::Disposition;
 use crate::flow::execution::batch;
+use crate::flow::execution::batch::routes::Sharing;
 use crate::flow::{BatchSlot, IsolationPermit, Lease, Order, SHORT_TIMEOUT};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
@@ -53,6 +54,7 @@ impl Lane<'_> {
         if self.needs_handover() {
             Box::pin(self.store_followers()).await?;
         }
+        self.follow_route()?;
         let mut capacity = self.acquire_capacity().await?;
         let has_pending_outcomes = self.pipeline.len() > 0;
         self.claim(&mut capacity.admission, capacity.isolation_permit).await?;
@@ -70,7 +72,7 @@ impl Lane<'_> {
         let is_throttled = self.shared.flow.batches.window.is_shrunk();
         // A head that is retried will probably block the lane again.
         let is_retry = self.deliveries.front().ok_or(HeadChanged)?.is_retry();
-        let count = if is_retry && !is_throttled { 1 } else { self.batch_size.current() };
+        let count = if is_retry && !is_throttled { 1 } else { self.look_ahead() };
         self.try_load(count);
         let (head, behind) = self.deliveries.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
         // The deliveries behind the head may hold the capacity that the head needs.
@@ -107,7 +109,7 @@ impl Lane<'_> {
     /// Identifies the next messages. Lookups run concurrently, and finished outcomes are stored meanwhile.
     async fn identify(&mut self) -> Stage {
         let flow = &self.shared.flow;
-        let count = self.loaded_count(self.batch_size.current());
+        let count = self.loaded_count(self.look_ahead());
         if self.deliveries.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
             return Ok(());
         }
@@ -133,6 +135,13 @@ impl Lane<'_> {
             None if self.deliveries.len() < len && !self.is_head_ready() => Err(HeadChanged),
             None => Ok(()),
         }
+    }
+
+    /// Lets the route of the head decide whether this turn runs a batch.
+    fn follow_route(&mut self) -> Stage {
+        self.runs_singly = self.deliveries.front().ok_or(HeadChanged)?.runs_singly();
+        // The gate could not read this route. In a mixed lane, the head would delay the other keys.
+        if self.runs_singly && self.split_after.is_some() { Err(HeadChanged) } else { Ok(()) }
     }
 
     /// Waits until the head may start in the current mode.
@@ -208,11 +217,17 @@ impl Lane<'_> {
     /// Returns how many messages in a row, from the head on, the next claim may include.
     fn claimable_count(&self) -> usize {
         let flow = &self.shared.flow;
-        let max = if self.mode.is_enforced() { self.batch_size.current() } else { 1 };
+        let max = match self.mode.is_enforced() {
+            true if self.runs_singly => self.batch_size.current(),
+            true => self.batch_len(),
+            false => 1,
+        };
+        let ends_turn = if self.runs_singly { Sharing::Joins } else { Sharing::Single };
         let is_ready = |item: &&InFlight| {
             !item.message.awaits_decoding(flow) && !item.awaits_handover() && !item.awaits_lookup()
         };
         let ready = self.deliveries.iter().take(self.loaded_count(max)).take_while(is_ready);
+        let ready = ready.take_while(|item| item.sharing() != ends_turn);
         if !self.shared.batches_have_distinct_keys() {
             return ready.count();
         }

@@ -38,6 +38,8 @@ impl Unordered {
         };
         let deferred = remaining.extract_if(.., waits_in_store).collect();
         self.finish_together(deferred).await;
+        let skipped = remaining.extract_if(.., |(_, claimed)| batch::is_skipped(claimed)).collect();
+        self.finish_together(skipped).await;
         self.finish_rest(remaining).await;
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
+use super::{BATCH_QUEUE, MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
 use crate::clock::timeout;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::fair_semaphore::FairPermit;
@@ -34,7 +34,9 @@ impl Unordered {
             {
                 ready.swap(0, untried);
             }
-            if let Some(batch) = self.shared.batch(self.shared.flow.mode.get()) {
+            if queue == BATCH_QUEUE
+                && let Some(batch) = self.shared.batch(self.shared.flow.mode.get())
+            {
                 let count = capacity.admission.extend_to_batch(batch.max_len.min(ready.len()));
                 let items = ready.drain(..count).collect();
                 self.tasks.spawn(Arc::clone(&self).run_as_batch(items, capacity));
@@ -72,7 +74,7 @@ impl Unordered {
 
     /// Waits until a batch handler's batch is full or its linger time has passed.
     async fn wait_for_full_batch(&self, queue: usize, ready: &mut VecDeque<InFlight>) {
-        if self.shared.batch.is_none() {
+        if queue != BATCH_QUEUE {
             return;
         }
         loop {

@@ -61,7 +61,7 @@ impl<'a> Demand<'a> {
     }
 
     pub(super) fn need(&self) -> Need {
-        let Shared { flow, slots, handlers, batch, .. } = self.shared;
+        let Shared { flow, slots, handlers, .. } = self.shared;
         let now = flow.clock.monotonic();
         let control = flow.control.as_ref();
         if flow.pause.is_paused() {
@@ -69,7 +69,7 @@ impl<'a> Demand<'a> {
         }
         let (unstarted, recent_starts) = self.taken.pace(now);
         let free = slots.available_permits();
-        let per_slot = batch.map_or(1, |batch| batch.max_len);
+        let per_slot = self.shared.uniform_batch_len().unwrap_or(1);
         let allowance = control.map_or(Ok(usize::MAX), |control| control.allowance(now + LEAD_TIME));
         let startable = free.min(allowance.unwrap_or(0)).saturating_mul(per_slot);
         if control.is_some_and(|control| control.is_breaker_open()) {

@@ -259,7 +259,7 @@ impl<'a> Share<'a> {
         match own.max(if is_spare { control.allowance(now).unwrap_or(0) } else { 0 }) {
             0 => Err(interval / 4),
             // A batch may overdraw the limit.
-            count => Ok(count.max(self.shared.batch.map_or(1, |batch| batch.max_len))),
+            count => Ok(count.max(self.shared.uniform_batch_len().unwrap_or(1))),
         }
     }
 

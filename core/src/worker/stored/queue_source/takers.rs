@@ -75,7 +75,7 @@ impl QueueSource<'_> {
     }
 
     fn runs_per_slot(&self) -> usize {
-        self.shared.batch.map_or(1, |batch| batch.max_len)
+        self.shared.uniform_batch_len().unwrap_or(1)
     }
 
     /// Takes up to `limit` runs. Overdue first retries go first if `retry_runs` retries may start.
