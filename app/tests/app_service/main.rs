@@ -32,6 +32,7 @@ mod pool;
 mod rollout;
 mod secrets;
 mod settings;
+mod shared_routes;
 mod skip_rate;
 mod sms_deadline;
 mod steps;

@@ -108,7 +108,7 @@ async fn setting_without_effect_is_reported_and_the_service_starts() {
     let log = warnings(|service, jobs| {
         let policy = shared.batch(7, Duration::ZERO).build().unwrap();
         let jobs = jobs.mode(Mode::Observe).policy(policy);
-        let router = Router::by_topic().route("a", handler(one)).route("b", handler(many));
+        let router = Router::by_topic().route("b", handler(many));
         let hook = receiver("a").worker(WorkerConfig { drain: Duration::ZERO, ..WorkerConfig::default() });
         service.consume(jobs, router.unknown(Unknown::Skip)).accept_webhook("/a", hook, handler(one))
     })
@@ -119,6 +119,9 @@ async fn setting_without_effect_is_reported_and_the_service_starts() {
 
     let log = warnings(|service, jobs| {
         let hook = receiver("a").policy(Policy::builder().batch(7, Duration::ZERO).build().unwrap());
+        let router = Router::by_topic().route("a", handler(one)).unknown(Unknown::Skip);
+        let routed = receiver("b").policy(shared.build().unwrap());
+        let service = service.accept_webhook("/b", routed, router);
         service.consume(jobs.policy(shared.build().unwrap()), handler(one)).accept_webhook(
             "/a",
             hook,

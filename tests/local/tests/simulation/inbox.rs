@@ -25,10 +25,12 @@ pub(crate) enum Style {
 pub(crate) struct Inbox {
     pub(crate) mode: InboxMode,
     pub(crate) style: Style,
+    /// Whether the shared transactions are behind a router.
+    pub(crate) is_routed: bool,
 }
 
 impl Inbox {
-    /// This many consecutive seeds cover every variant.
+    /// This many consecutive seeds cover every mode with every style.
     pub(crate) const VARIANTS: u64 = 12;
 
     /// Returns whether commits are deferred, provided that lanes claim several messages together.
@@ -40,7 +42,11 @@ impl Inbox {
         let modes = [InboxMode::ClaimFirst, InboxMode::SingleWrite, InboxMode::DeferredFsync];
         // Only single messages are deferred, so they get more seeds.
         let styles = [Style::Single, Style::Shared, Style::Single, Style::Batch];
-        Self { mode: modes[(seed % 3) as usize], style: styles[(seed % 4) as usize] }
+        Self {
+            mode: modes[(seed % 3) as usize],
+            style: styles[(seed % 4) as usize],
+            is_routed: seed % 8 == 1,
+        }
     }
 }
 

@@ -45,6 +45,7 @@ mod queue;
 mod rebuild;
 mod relay_fairness;
 mod retries;
+mod router;
 mod steady_state;
 mod steps;
 mod store;

@@ -26,6 +26,7 @@ use crate::checks::{self, parse_id};
 use crate::database::Client;
 use crate::inbox::{self, Style};
 use crate::retries::Ending;
+use crate::router::Router;
 use crate::store::Connection;
 use crate::world::{SECOND, SimClock, World};
 use crate::{FAULT_PHASE, control, expiry, steps};
@@ -294,6 +295,9 @@ impl App {
         if let Some((inbox, store)) = inbox {
             match scenario.has_batch_handler {
                 true => builder.inbox_mode(inbox.mode).build_batch_in_tx(store, app).unwrap(),
+                false if inbox.is_routed => {
+                    builder.inbox_mode(inbox.mode).build_run(store.clone(), Router::new(store, app)).unwrap()
+                }
                 false => builder.inbox_mode(inbox.mode).build_in_tx(store, app).unwrap(),
             }
         } else if scenario.has_batch_handler {
