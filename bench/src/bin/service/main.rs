@@ -113,8 +113,8 @@ fn main() -> Result<()> {
         }
     }
     println!(
-        "Up to {} messages, {} µs added to each round trip, medians and ranges of {} rounds\n",
-        args.messages, args.network_delay, args.rounds
+        "Up to {} messages, {} µs added to each round trip and {} µs to each fsync, medians and ranges of {} rounds\n",
+        args.messages, args.network_delay, args.sync_delay, args.rounds
     );
     table.print(&rows);
     if let Some(program) = &args.against {

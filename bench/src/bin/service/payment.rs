@@ -9,6 +9,9 @@ use einmal_bench::kafka::Record;
 
 use crate::PARTITIONS;
 
+/// The types that have a route.
+pub(crate) const ROUTES: [&str; 5] = ["charge", "refund", "fee", "payout", "transfer"];
+
 #[derive(serde::Deserialize)]
 pub(crate) struct Payment {
     pub(crate) id: String,
@@ -27,24 +30,38 @@ fn original(number: u64) -> u64 {
     }
 }
 
+fn random(number: u64, salt: u8) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((number, salt))
+}
+
+/// Returns the route of the message with this number. Half of the messages have none.
+fn route(number: u64) -> Option<&'static str> {
+    let index = usize::try_from(random(number, 4) % (2 * ROUTES.len() as u64)).ok()?;
+    ROUTES.get(index).copied()
+}
+
 /// The contents of a topic.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Load {
     pub(crate) messages: u64,
     pub(crate) keys: Option<NonZeroU64>,
     pub(crate) has_duplicates: bool,
+    /// Whether each message has a field `type`.
+    pub(crate) has_types: bool,
 }
 
 impl Load {
-    pub(crate) fn distinct_ids(self) -> u64 {
-        (0..self.messages).filter(|number| !self.has_duplicates || original(*number) == *number).count()
-            as u64
+    /// Returns the number of distinct IDs that reach a handler.
+    pub(crate) fn handled_ids(self) -> u64 {
+        let originals =
+            (0..self.messages).filter(|number| !self.has_duplicates || original(*number) == *number);
+        originals.filter(|number| !self.has_types || route(*number).is_some()).count() as u64
     }
 
     /// Returns the message with this number. Its ID and its account are random, but the same in every run.
     pub(crate) fn record(self, number: u64) -> Record {
         let number = if self.has_duplicates { original(number) } else { number };
-        let random = |salt: u8| BuildHasherDefault::<DefaultHasher>::new().hash_one((number, salt));
+        let random = |salt: u8| random(number, salt);
         let id = einmal_bench::uuid(u128::from(random(0)) << 64 | u128::from(random(1)));
         let partitions = u64::from(PARTITIONS.unsigned_abs());
         let account = match self.keys {
@@ -54,8 +71,13 @@ impl Load {
             Some(keys) => (random(2) % keys / partitions * partitions + number % partitions) % keys,
         };
         let cents = random(3) % 100_000;
-        let json =
-            format!(r#"{{"id":"{id}","number":{number},"account":{account},"cents":{cents},"unit":"EUR"}}"#);
+        let kind = match self.has_types {
+            true => format!(r#","type":"{}""#, route(number).unwrap_or("other")),
+            false => String::new(),
+        };
+        let json = format!(
+            r#"{{"id":"{id}","number":{number},"account":{account},"cents":{cents},"unit":"EUR"{kind}}}"#
+        );
         Record { id: None, key: Some(account.to_string()), shard: account, payload: json.into() }
     }
 }

@@ -77,7 +77,12 @@ impl<'a> Rig<'a> {
         let run = Run {
             subject: name.to_owned(),
             topic: self.topic(load)?,
-            receipts: self.topic(Load { messages: 1, keys: None, has_duplicates: false })?,
+            receipts: self.topic(Load {
+                messages: 1,
+                keys: None,
+                has_duplicates: false,
+                has_types: false,
+            })?,
             brokers: self.brokers.clone(),
             messages: load.messages,
             database: self.database.clone(),
@@ -102,7 +107,7 @@ impl<'a> Rig<'a> {
         let (usage, traffic) = self.execute(program, &run)?;
 
         let writes_rows = !matches!(subject.work, Work::Nothing | Work::Ledger);
-        let ids = if writes_rows { i64::try_from(load.distinct_ids())? } else { 0 };
+        let ids = if writes_rows { i64::try_from(load.handled_ids())? } else { 0 };
         let (rows, distinct, commits): (i64, i64, Option<i64>) = self.runtime.block_on(async {
             if let Some(mut mysql) = mysql {
                 return Ok(sqlx::query_as(MYSQL_TOTALS).fetch_one(&mut mysql).await?);

@@ -32,6 +32,8 @@ pub(crate) enum Work {
     Single,
     Deferred,
     Shared,
+    /// The same as `Shared`, behind a router with five routes that skips half of the messages.
+    Routed,
     Batch,
     /// The same as `Single`, with durable retries.
     Retries,
@@ -47,7 +49,7 @@ impl Work {
     /// Returns the maximum number of messages that a lane takes at a time.
     pub(crate) const fn size(self) -> usize {
         match self {
-            Self::Shared => 32,
+            Self::Shared | Self::Routed => 32,
             Self::Batch => 100,
             _ => 64,
         }
@@ -89,7 +91,12 @@ impl Subject {
     /// Subjects on sqlx get only new messages, because Einmal skips a duplicate in fewer round trips than a loop does,
     /// and would look faster than it usually is.
     pub(crate) fn load(self, messages: u64) -> Load {
-        Load { messages, keys: self.keys, has_duplicates: !self.uses_sqlx() }
+        Load {
+            messages,
+            keys: self.keys,
+            has_duplicates: !self.uses_sqlx(),
+            has_types: self.work == Work::Routed,
+        }
     }
 
     /// Returns its share of `messages`. Slower work gets fewer, so that each measurement takes seconds.
@@ -97,7 +104,7 @@ impl Subject {
         messages.div_ceil(match (self.uses_sqlx(), self.work) {
             (true, _) if self.order == Order::Topic => 1000,
             (true, Work::Batch) => 2,
-            (true, Work::Shared) => 25,
+            (true, Work::Shared | Work::Routed) => 25,
             (true, Work::Waiting) => 300,
             (true, _) => 125,
             (false, Work::Nothing | Work::Batch) => 1,

@@ -9,7 +9,7 @@ use einmal_app::axum::{Router, body::Body, http::Request};
 use einmal_app::types::Source;
 use einmal_app::webhook::{Provider, Verified, WebhookReceiver};
 use einmal_app::{Consumer, DurableRetries, IntoHandler, Json, Kafka, Processor, Service, State, Steps};
-use einmal_app::{Sender, SledTx, handler, kafka, step_table, store};
+use einmal_app::{Sender, SledTx, Unknown, handler, kafka, step_table, store};
 use einmal_postgres::PostgresTx;
 use rdkafka::Message;
 use rdkafka::message::OwnedMessage;
@@ -18,7 +18,7 @@ use tower_service::Service as _;
 
 use crate::consumer::{self, Lane};
 use crate::counters::Counters;
-use crate::payment::{Calls, Payment};
+use crate::payment::{Calls, Payment, ROUTES};
 use crate::run::{Run, Usage};
 use crate::subject::{Order, Program, Subject, Work};
 use crate::{BOOK, BOOK_IN_MYSQL, BOOK_MANY, CALL_TIME, SCOPE};
@@ -136,6 +136,18 @@ pub(crate) async fn run(run: &Run, subject: Subject) -> Result<Usage> {
         (Sqlx, Work::Single | Work::Deferred | Work::Shared | Work::Retries) => {
             serve!(inbox().await?, sqlx_book)
         }
+        (Sqlx, Work::Routed) => {
+            let book = || handler(sqlx_book).with_state(Arc::clone(&calls));
+            let [charge, refund, fee, payout, transfer] = ROUTES;
+            let router = einmal_app::Router::by_json_field("/type")
+                .route(charge, book())
+                .route(refund, book())
+                .route(fee, book())
+                .route(payout, book())
+                .route(transfer, book())
+                .unknown(Unknown::Skip);
+            Box::pin(serve(run, subject, inbox().await?, router)).await?
+        }
         (Sqlx, Work::Batch) => serve!(inbox().await?, sqlx_book_many),
         (Sqlx, Work::Step) => serve!(inbox().await?, step, step_state().await?),
         (Sled, Work::Step) => serve!(store::sled(&run.dir).await?, step, step_state().await?),
@@ -149,7 +161,7 @@ pub(crate) async fn run(run: &Run, subject: Subject) -> Result<Usage> {
         }
         (program, work) => bail!("the benchmark has no handler for {work:?} on {program:?}"),
     };
-    calls.check(subject.load(run.messages).distinct_ids()).map(|()| usage)
+    calls.check(subject.load(run.messages).handled_ids()).map(|()| usage)
 }
 
 async fn serve<S: DedupStore + Clone>(
@@ -181,7 +193,7 @@ async fn serve<S: DedupStore + Clone>(
     service.consume(configure(topic, subject)?, handler).run_until(measure).await?;
     let usage = usage.context("the service stopped early")??;
     let (ids, single_writes) =
-        (subject.load(run.messages).distinct_ids(), counters.single_writes.load(Relaxed));
+        (subject.load(run.messages).handled_ids(), counters.single_writes.load(Relaxed));
     ensure!(
         subject.program != Program::Postgres || 100 * single_writes >= MIN_SINGLE_WRITE_PERCENT * ids,
         "it fell back to ordinary claims: only {single_writes} of {ids} IDs took a single write"
@@ -196,7 +208,7 @@ fn configure<K: Source>(
     let consumer = consumer.id_at("/id");
     let consumer = match work {
         Work::Deferred => consumer.inbox_mode(InboxMode::DeferredFsync),
-        Work::Shared => consumer.policy(Policy::builder().shared_tx(work.size()).build()?),
+        Work::Shared | Work::Routed => consumer.policy(Policy::builder().shared_tx(work.size()).build()?),
         Work::Retries => consumer.durable_retries(DurableRetries::default()),
         _ => consumer,
     };
