@@ -121,7 +121,7 @@ async fn run_task(store: impl DedupStore + Clone, fixed: Worker, folder: &Path, 
         let (mut controller, source) = manual_source();
         std::fs::write(folder.join(format!("ready-{}", std::process::id())), "").unwrap();
         let broker = async {
-            for offset in 0..u64::MAX {
+            for offset in 0..usize::MAX {
                 controller
                     .push(delivery(offset, &format!("new-{}-{offset}", std::process::id())))
                     .wait()
