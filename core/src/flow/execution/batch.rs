@@ -236,7 +236,8 @@ pub(crate) async fn run(
             continue;
         }
         let mut began = flow.clock.monotonic();
-        let mut end = run_handler(flow, handler, &mut batch, order, permit.take(), &mut began).await;
+        let mut end =
+            run_handler(flow, handler, &mut batch, order, permit.take(), &mut began, max_search_time).await;
         let now = flow.clock.monotonic();
         let earlier_repeats = std::mem::take(&mut repeats);
         if let BatchEnd::Refused(ran, cause, snooze) = end {
@@ -442,6 +443,7 @@ async fn run_handler(
     order: Order,
     permit: Option<IsolationPermit>,
     began: &mut Duration,
+    max_search_time: Duration,
 ) -> BatchEnd {
     let single_write =
         flow.tx.single_write.as_ref().filter(|_| batch.first().is_some_and(|first| first.is_provisional()));
@@ -517,7 +519,8 @@ async fn run_handler(
         return BatchEnd::HeldBack;
     }
     let hint = if run_result.is_none() { time_limit_hint(timer.slot()) } else { "" };
-    flow.reports.handler_seconds.record(clock.monotonic().saturating_sub(*began));
+    let call_time = clock.monotonic().saturating_sub(*began);
+    flow.reports.handler_seconds.record(call_time);
     let ran = if let Some(Ok(Ok(effects))) = &run_result { effects.results.len() } else { contexts.len() };
     flow.reports.runs.add(ran as u64);
     if let Some(Ok(Ok(effects))) = &mut run_result {
@@ -528,7 +531,11 @@ async fn run_handler(
         *tx.guards() = TxGuards { slot: timer.into_slot(), spans };
     }
     flow.reports.spans.record_run(&spans, run_result.as_ref());
-    if is_in_outage && let Some(Ok(result)) = &mut run_result {
+    // Without a search, one poison message would hold its batch, and no success could end the outage.
+    if is_in_outage
+        && searches::ends_within(max_search_time, call_time)
+        && let Some(Ok(result)) = &mut run_result
+    {
         outage::mark_unavailable(result);
     }
     match run_result {

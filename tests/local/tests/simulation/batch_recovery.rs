@@ -258,3 +258,21 @@ fn poison_messages_that_look_like_an_outage_use_up_their_attempts() {
         assert_eq!(alone.len(), COUNT);
     });
 }
+
+#[test]
+fn slow_batch_is_bisected_after_a_run_of_poison_messages() {
+    const RUN: usize = 64;
+    const GOOD: usize = 30;
+    on_paused_clock(async {
+        // No search of an unavailable batch fits into this limit.
+        let policy = Policy::builder().time_limit(10 * CALL_TIME).build().unwrap();
+        let scene = Scene::start(Case::new((Order::None, Wait::InPlace)), policy);
+        scene.state.lock().unwrap().poison = 0..RUN + 1;
+        (0..RUN).for_each(|id| scene.broker.deliver(id));
+        sleep(300 * SECOND).await;
+        (RUN..=RUN + GOOD).for_each(|id| scene.broker.deliver(id));
+        // An unavailable batch would wait for at least a second.
+        sleep(SECOND * 9 / 10).await;
+        assert_eq!(scene.state.lock().unwrap().done.len(), GOOD);
+    });
+}

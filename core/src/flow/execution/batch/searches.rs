@@ -53,6 +53,11 @@ struct Limit {
     pause_ends_at: Mutex<Duration>,
 }
 
+/// Returns whether a whole search ends within `max_time`, if each of its calls takes `call_time`.
+pub(super) fn ends_within(max_time: Duration, call_time: Duration) -> bool {
+    call_time.saturating_mul(PAUSE_IN_CALLS) <= max_time
+}
+
 impl Searches {
     /// Returns whether to bisect a batch whose call has just failed, after `call_time`. `has_failed_keys_only` says
     /// that each of its keys has failed by itself before. A search that `is_costly` is the only one before the pause.
@@ -68,8 +73,7 @@ impl Searches {
         match search {
             Search::Continues => true,
             Search::MayBegin(max_time) => {
-                call_time.saturating_mul(PAUSE_IN_CALLS) <= max_time
-                    && limit.try_begin(now, call_time, is_costly)
+                ends_within(max_time, call_time) && limit.try_begin(now, call_time, is_costly)
             }
         }
     }
