@@ -52,6 +52,8 @@ pub(in crate::worker) struct InFlight {
     pub(in crate::worker) ticket: Option<KeyTicket>,
     /// How often it has returned from its key's own lane to join a throttled batch.
     pub(in crate::worker) rejoins: u8,
+    /// How many waits it has ended in its key's own lane while an outage excused it.
+    pub(in crate::worker) excused_waits: u32,
 }
 
 impl InFlight {
@@ -78,6 +80,7 @@ impl InFlight {
                 budget_index,
                 ticket: None,
                 rejoins: 0,
+                excused_waits: 0,
             }
         };
         arrived.drain(..).zip(indexes).map(item).collect()

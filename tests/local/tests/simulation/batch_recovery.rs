@@ -276,3 +276,21 @@ fn slow_batch_is_bisected_after_a_run_of_poison_messages() {
         assert_eq!(scene.state.lock().unwrap().done.len(), GOOD);
     });
 }
+
+#[test]
+fn key_that_waits_in_place_is_tried_by_itself_eventually_and_before_its_deadline() {
+    const KEYS: usize = 1000;
+    for max_age in [3600 * SECOND, 60 * SECOND] {
+        on_paused_clock(async {
+            let case = Case { is_unavailable: true, ..Case::new((Order::Key, Wait::InPlace)) };
+            let scene = Scene::start(case, Policy::builder().max_age(max_age).build().unwrap());
+            // Any one of these keys could be a healthy one, which fails only because of the others in its batch.
+            scene.state.lock().unwrap().poison = 0..KEYS;
+            (0..KEYS).for_each(|id| scene.broker.deliver(id));
+            sleep(400 * SECOND).await;
+            let state = scene.state.lock().unwrap();
+            let alone: BTreeSet<_> = state.calls.iter().filter(|call| call.len() == 1).collect();
+            assert_eq!(alone.len(), KEYS, "{max_age:?}");
+        });
+    }
+}

@@ -20,6 +20,8 @@ use crate::worker::wait::settle_or_wait;
 
 /// How often a message that waits in place joins a batch again. After that, its batch may have a key that always fails.
 const MAX_REJOINS: u8 = 8;
+/// A key that an outage excuses is tried by itself once in this many waits.
+const WAITS_PER_OWN_TRY: u32 = 16;
 
 /// A message whose claim has ended, and why it must wait, if that is known.
 pub(super) type Waiting = (InFlight, Option<Disposition>);
@@ -90,14 +92,24 @@ impl Lane<'_> {
     /// Returns whether the key of this lane goes back to the gate after it has waited for this reason: either an outage
     /// excuses its head, or a single-key batch would waste a throttled call.
     pub(super) fn rejoins_batches(&mut self, why: Later) -> bool {
-        let is_excused = self.deliveries.front().is_some_and(InFlight::is_excused);
         match why {
             Later::NotYet => {
-                is_excused || (self.shared.flow.batches.window.is_shrunk() && self.count_rejoin())
+                self.rejoins_as_excused()
+                    || (self.shared.flow.batches.window.is_shrunk() && self.count_rejoin())
             }
-            Later::Failed => is_excused,
+            Later::Failed => self.rejoins_as_excused(),
             _ => false,
         }
+    }
+
+    /// Counts the wait of an excused head, and returns whether it rejoins the batches. The other keys of those may be
+    /// the only ones that fail, so it is tried by itself now and then, and always when its deadline is near.
+    fn rejoins_as_excused(&mut self) -> bool {
+        let flow = &self.shared.flow;
+        let Some(head) = self.deliveries.front_mut().filter(|head| head.is_excused()) else { return false };
+        head.excused_waits = head.excused_waits.wrapping_add(1);
+        let is_old = flow.clock.monotonic() >= head.received_at + flow.policy.max_age() / 2;
+        !is_old && !head.excused_waits.is_multiple_of(WAITS_PER_OWN_TRY)
     }
 
     /// Returns whether the key goes back to the gate untried, because a total outage has explained why its batch was
