@@ -1,8 +1,8 @@
 //! Commits a transaction on the user's pool after its last statement, the *check*.
 //!
 //! With sqlx, the check and the commit are one request. Nobody reads the check's rows before the commit runs, so it
-//! refuses by raising an error. Such a request can't have parameters, and its text can reach the logs of the client and
-//! the server. An outcome that has a result therefore takes two requests.
+//! refuses by raising an error. Such a request can't have parameters, and its text, with the keys, can reach the logs of
+//! the client and the server. An outcome that has a result therefore takes two requests.
 //!
 //! Invariants:
 //!
