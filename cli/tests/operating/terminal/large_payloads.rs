@@ -1,22 +1,25 @@
 //! Tests that a list of large dead letters is complete, although the worker reads only the start of each.
 
+use std::collections::BTreeMap;
+
 use einmal::__private::without_payloads;
 use einmal::operator::{Filter, Operator};
 use einmal::store::embedded::SocketStore;
 
 use super::{TestWorker, assert_contains};
 
-/// Returns the sizes of the payloads that the worker sends for a list.
+/// Returns the sizes of the payloads that the worker sends for a list, sorted by ID, because an export has no order.
 fn listed_sizes(worker: &TestWorker, archived: bool) -> Vec<usize> {
     worker.runtime.block_on(async {
         let store = SocketStore::connect(std::path::Path::new(&worker.address)).await.unwrap().unwrap();
         let operator = without_payloads(&Operator::new(store));
         let mut export = operator.export(&Filter { archived, ..Filter::default() }).await.unwrap();
-        let mut sizes = Vec::new();
+        let mut sizes = BTreeMap::new();
         while let Some(dead_letter) = export.next().await.unwrap() {
-            sizes.push(dead_letter.delivery.unwrap().payload().unwrap().len());
+            let id = dead_letter.key.unwrap().id().as_str().to_owned();
+            sizes.insert(id, dead_letter.delivery.unwrap().payload().unwrap().len());
         }
-        sizes
+        sizes.into_values().collect()
     })
 }
 
