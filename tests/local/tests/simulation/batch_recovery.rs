@@ -260,6 +260,26 @@ fn poison_messages_that_look_like_an_outage_use_up_their_attempts() {
 }
 
 #[test]
+fn good_messages_finish_promptly_behind_a_run_of_poison_messages() {
+    const GOOD: usize = 10;
+    // It would block its partition.
+    for setup in SETUPS.into_iter().filter(|setup| *setup != (Order::Partition, Wait::InPlace)) {
+        for (run, limit) in [(100, 15 * SECOND), (200, 15 * SECOND), (600, 200 * SECOND)] {
+            on_paused_clock(async {
+                let scene = Scene::start(Case::new(setup), Policy::default());
+                scene.state.lock().unwrap().poison = 0..run;
+                let began = Instant::now();
+                (0..run + GOOD).for_each(|id| scene.broker.deliver(id));
+                scene.drain(GOOD).await;
+                let waited = began.elapsed();
+                println!("{setup:?}: {waited:?} behind {run} poison messages");
+                assert!(waited < limit, "{setup:?}: {waited:?} behind {run} poison messages");
+            });
+        }
+    }
+}
+
+#[test]
 fn slow_batch_is_bisected_after_a_run_of_poison_messages() {
     const RUN: usize = 64;
     const GOOD: usize = 30;

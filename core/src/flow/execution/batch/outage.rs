@@ -1,9 +1,11 @@
 //! Keeps the batches of a batch handler together through a *total outage*, which begins when many messages have failed
 //! since the last success, and ends with the next success.
 //!
-//! Meanwhile, an ordinary error of a batch counts as `unavailable`, and waits end at common times. The messages that
-//! have failed in it are *excused*: they go on sharing calls, unless they fail alone after it. This is not durable, so
-//! in another process, a message with a failed attempt runs alone.
+//! Meanwhile, waits end at common times, and an ordinary error of a batch counts as `unavailable`. A run of poison
+//! messages looks the same, so a batch with a message that has not failed by itself is still bisected, up to a limit.
+//!
+//! The messages that have failed in the outage are *excused*: they go on sharing calls, unless they fail alone after it.
+//! This is not durable, so in another process, a message with a failed attempt runs alone.
 //!
 //! Invariants:
 //!
@@ -11,6 +13,8 @@
 //!   Tested by `backlog_of_an_outage_drains_in_few_calls`.
 //! - A message that has failed alone while others succeeded stays alone.
 //!   Tested by `message_that_failed_while_others_succeeded_stays_alone`.
+//! - A run of poison messages hardly delays the good ones behind it.
+//!   Tested by `good_messages_finish_promptly_behind_a_run_of_poison_messages`.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -30,6 +34,9 @@ use crate::unwind::drop_caught;
 const MIN_FAILED: usize = 32;
 /// A batch up to this size is the last step of a bisection.
 const MAX_LAST_STEP: usize = 3;
+/// Without a success, this many batches are bisected in each period. Each costs two calls, and isolates about one message.
+const MAX_BISECTIONS: u32 = 256;
+const BISECTION_PERIOD: Duration = Duration::from_secs(60);
 /// Waits end at multiples of one, two, four or this many seconds.
 const MAX_STEP_SECONDS: u64 = 8;
 /// For how long after an outage its backlog is assumed to drain.
@@ -58,11 +65,26 @@ struct State {
     causes: HashMap<u64, Cause>,
     was_last_call_successful: bool,
     drains_until: Duration,
+    /// The batches that were bisected in the current period, which a success ends too.
+    bisections: u32,
+    period_ends_at: Duration,
 }
 
 impl State {
     fn is_on(&self) -> bool {
         self.failed.len() >= MIN_FAILED
+    }
+
+    fn may_bisect(&self, now: Duration) -> bool {
+        self.bisections < MAX_BISECTIONS || now >= self.period_ends_at
+    }
+
+    fn record_bisection(&mut self, now: Duration) {
+        if now >= self.period_ends_at {
+            self.bisections = 0;
+            self.period_ends_at = now + BISECTION_PERIOD;
+        }
+        self.bisections = self.bisections.saturating_add(1);
     }
 
     fn excuses(&self, message: u64) -> bool {
@@ -104,6 +126,7 @@ impl State {
             }
         }
         self.was_last_call_successful = true;
+        self.period_ends_at = now;
         was_on
     }
 }
@@ -177,7 +200,7 @@ impl TotalOutage {
         if has_begun {
             tracing::info!(
                 scope = %flow.identifier.scope,
-                "{MIN_FAILED} messages in a row have failed, so batches are retried whole until a call succeeds"
+                "{MIN_FAILED} messages in a row have failed, so most batches are retried whole until a call succeeds"
             );
         }
     }
@@ -213,7 +236,11 @@ pub(super) fn record_results(flow: &Flow, batch: &[&mut BatchMember<'_>]) {
 /// Records a batch that has failed as a whole, and is bisected. A large one says little, since one message can fail it.
 /// The last step counts, because unordered messages run alone only after all halves of their batch.
 pub(super) fn record_failed_batch(flow: &Flow, batch: &[&mut BatchMember<'_>], cause: &str) {
-    if batch.len() > MAX_LAST_STEP || cause == CONFLICT {
+    if cause == CONFLICT {
+        return;
+    }
+    flow.batches.outage.lock().record_bisection(flow.clock.monotonic());
+    if batch.len() > MAX_LAST_STEP {
         return;
     }
     for lease in batch.iter().filter_map(|member| member.claimed.as_ref().ok()) {
@@ -224,7 +251,13 @@ pub(super) fn record_failed_batch(flow: &Flow, batch: &[&mut BatchMember<'_>], c
 /// Returns whether an ordinary error of `batch` would count as `unavailable`. An old batch is bisected as usual, so that
 /// each of its messages has run alone before its deadline.
 pub(super) fn applies_to(flow: &Flow, batch: &[&mut BatchMember<'_>]) -> bool {
-    batch.len() > 1 && flow.batches.outage.is_on() && !is_too_old(flow, batch)
+    let outage = &flow.batches.outage;
+    if batch.len() < 2 || !outage.is_on() || is_too_old(flow, batch) {
+        return false;
+    }
+    let mut leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
+    let have_all_failed = leases.all(|lease| lease.claim().counters.failures > 0);
+    have_all_failed || !outage.lock().may_bisect(flow.clock.monotonic())
 }
 
 /// Makes a call `unavailable` as a whole, if it has returned nothing but ordinary errors.
