@@ -229,7 +229,7 @@ impl<K: Source> Consumer<K> {
     ///
     /// let payments = Kafka::new("localhost:9092")
     ///     .subscribe("payments", "ledger")
-    ///     .inbox_mode(InboxMode::DeferredFsync);
+    ///     .inbox_mode(InboxMode::ClaimFirst);
     /// ```
     pub fn inbox_mode(self, mode: InboxMode) -> Self {
         self.configure(move |builder| builder.inbox_mode(mode))

@@ -140,10 +140,6 @@ pub(crate) struct TxState {
 }
 
 impl Flow {
-    pub(crate) fn defers_commits(&self) -> bool {
-        self.tx.single_write.as_ref().is_some_and(single_write::SingleWrite::defers)
-    }
-
     /// Returns whether the next attempt must learn of an interrupted run, because `recover` or `OnUnknown::Park` is
     /// set.
     fn recovers(&self) -> bool {

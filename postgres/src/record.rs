@@ -43,7 +43,7 @@ pub(crate) fn with_literals(sql: &str) -> String {
 pub(crate) const STARTED: i16 = 1;
 const ISOLATED: i16 = 2;
 pub(crate) const TOO_LONG: i16 = 4;
-/// The outcome may have been committed without waiting for the disk. The schema's functions ignore this bit.
+/// A worker of 0.1 may have committed the outcome without waiting for the disk. The schema's functions ignore this bit.
 pub(crate) const DEFERRED: i16 = 8;
 
 /// The longest duration that is distinguished from forever: about 18,000 years.

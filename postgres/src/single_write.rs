@@ -3,9 +3,6 @@
 //! A message of a busy consumer costs one round trip besides its handler's statements, because its commit carries the
 //! `BEGIN` and the insert of the next message. About once a second, a connection commits plainly instead.
 //!
-//! A deferred commit is confirmed by reading its row in a durable transaction. A bare wait for the disk would prove
-//! nothing after a reconnect.
-//!
 //! Invariants:
 //!
 //! - No lookup or claim returns an outcome before it is durable.
@@ -26,7 +23,6 @@ use einmal::claim::{ClaimAnswer, ClaimRequest};
 use einmal::store::single_write::{Begin, Finish, Finished, Lookup, LookupResponse, SingleWriteStore};
 use tokio_postgres::types::Type;
 
-pub(crate) use self::begin::Inserted;
 pub(crate) use self::sql::Statements;
 use crate::store::{PostgresStore, StoreInner};
 use crate::tx::PostgresTx;

@@ -92,9 +92,6 @@ use crate::{access, begin, list, pooler, schema};
 ///
 /// # Durability and switchovers
 ///
-/// With `InboxMode::DeferredFsync`, an outcome is visible before it is durable. A worker that finds duplicates of such
-/// outcomes therefore waits for one disk sync per call, whatever its own mode.
-///
 /// Neon runs with `fsync = off` and makes commits durable in its storage layer, so Einmal doesn't report that setting
 /// there. Each restart empties the unlogged tables, which loses no outcome or job.
 ///

@@ -23,6 +23,7 @@ use einmal::store::single_write::SingleWriteStore;
 use einmal::store::tx_capacity::TxCapacity;
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
+use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Row};
@@ -45,7 +46,6 @@ use crate::queue::attach::AttachArguments;
 use crate::session::PooledSession;
 use crate::shared_tx::{NO_GUARD, REMOVE_GUARD, add_guard};
 use crate::silence::spawn_cleanup;
-use crate::single_write::Inserted;
 use crate::store::{PostgresStore, StoreInner};
 
 /// The transaction that an inbox handler writes through.
@@ -91,8 +91,8 @@ pub struct PostgresTx {
     /// The queue changes since the last savepoint. They are sent with the commit, which saves a round trip.
     changes: Vec<QueueChanges>,
     pub(crate) postponed: Postponed,
-    /// Set if the transaction was begun with its outcomes.
-    pub(crate) inserted: Option<Inserted>,
+    /// When its outcomes were inserted, if the transaction was begun with them.
+    pub(crate) inserted_at: Option<Instant>,
     /// Whether the timeouts that end the transaction have yet to be started.
     timeouts_paused: AtomicBool,
     is_committing: AtomicBool,
@@ -136,7 +136,7 @@ impl PostgresTx {
             first_error: Mutex::default(),
             changes: Vec::new(),
             postponed: Postponed::default(),
-            inserted: None,
+            inserted_at: None,
             timeouts_paused: AtomicBool::new(true),
             is_committing: AtomicBool::new(false),
             is_committed: false,
@@ -273,7 +273,8 @@ impl PostgresTx {
 
     /// Returns the [number](crate::handler_rollback) of this transaction, if it has one.
     fn number(&self) -> Option<String> {
-        (self.inserted.is_none() && self.store.has_session_state()).then(|| self.client.tx_number.to_string())
+        (self.inserted_at.is_none() && self.store.has_session_state())
+            .then(|| self.client.tx_number.to_string())
     }
 
     /// Sends the queue changes and the statement in `then` in one round trip. If the changes fail, the server refuses
@@ -296,7 +297,7 @@ impl PostgresTx {
         if number.is_some() {
             params.push((&number, Type::TEXT));
             sql = format!("{sql}, {}", assert_not_rolled_back(index)).into();
-        } else if self.inserted.is_some() {
+        } else if self.inserted_at.is_some() {
             params.push((&key, Type::BYTEA));
             params.push((&token, Type::BYTEA));
             sql = format!("{sql}, {}", assert_outcome_not_rolled_back(&self.store.names, index)).into();
@@ -405,9 +406,6 @@ impl TransactionalStore for PostgresStore {
     }
 
     async fn attach(&self, tx: &mut PostgresTx, mut changes: QueueChanges) -> Result<(), StoreError> {
-        if let Some(inserted) = &mut tx.inserted {
-            inserted.may_defer &= changes.is_empty();
-        }
         tx.postponed.take_removal(self.inner.isolation, &mut changes);
         if !changes.is_empty() {
             tx.changes.push(changes);

@@ -21,7 +21,6 @@ pub const GATED_PREFIX: &str = "gated-";
 pub enum Mode {
     ClaimFirst,
     SingleWrite,
-    DeferredFsync,
 }
 
 /// How messages are grouped into transactions.
@@ -115,10 +114,9 @@ pub async fn create_tables(address: &str, schema: &str) -> Result<Client> {
     migrate(&PostgresConfig::builder(address).schema(schema).build()?).await?;
     let client = connect(address, schema).await?;
     let tables = "CREATE TABLE ledger (
-            scope text, id text, mode text, is_interrupted bool, is_single_write bool, may_defer bool,
+            scope text, id text, mode text, is_interrupted bool, is_single_write bool,
             isolation text DEFAULT current_setting('transaction_isolation'),
-            written_at timestamptz DEFAULT clock_timestamp(),
-            lsn pg_lsn DEFAULT pg_current_wal_insert_lsn());
+            written_at timestamptz DEFAULT clock_timestamp());
         CREATE INDEX ON ledger (written_at)";
     client.batch_execute(tables).await?;
     Ok(client)

@@ -83,11 +83,6 @@ pub(crate) trait Caller: Send {
         std::future::ready(true)
     }
 
-    /// Returns whether the caller would confirm a deferred commit together with those of other messages.
-    fn confirms_later(&mut self) -> bool {
-        false
-    }
-
     /// Returns the claim whose handler starts as soon as this message's outcome is stored.
     fn next_lease(&mut self) -> Option<&mut Lease> {
         None
@@ -218,23 +213,17 @@ async fn run_and_commit(
         Ok((effect, context)) => Completion::new(lease, effect, Some(context)),
         Err(AttemptError::Stopped(Unsettled::Store(error))) if error.is_conflict() => {
             count_conflict(flow);
-            // The cause may be that the previous deferred commit was lost, and its handler must run again first.
-            let follows_deferred = lease.held.series().is_some_and(|series| series.last_deferred().is_some());
-            if follows_deferred && !caller.before_write(None).await {
-                return RunEnd::Failed(lease, CANCELLED);
-            }
             return RunEnd::Conflict(lease);
         }
         Err(attempt_error) => return RunEnd::Failed(lease, attempt_error),
     };
-    let is_deferred = completion.try_defer(|| caller.confirms_later());
     let stored = if !completion.is_in_tx() {
         let sent = completion.send_without_outcome(flow).await;
         if sent.is_ok() && completion.needs_write(flow) {
             return RunEnd::Succeeded(Handled::Succeeded(completion));
         }
         sent.map(|()| CommitResult::Committed)
-    } else if is_deferred || caller.before_write(None).await {
+    } else if caller.before_write(None).await {
         // The commit can also mark the next claim as started, which saves that claim a call.
         let next = caller.next_lease().filter(|_| conflicts == 0 && handler.commits_on_server());
         Box::pin(completion.commit(flow, next)).await
@@ -242,17 +231,10 @@ async fn run_and_commit(
         Err(Unsettled::Cancelled)
     };
     match stored {
-        Ok(CommitResult::Committed) if is_deferred => {
-            // This matters only if the commit is lost, and the message runs again.
-            message.mark_interrupted();
-            RunEnd::Succeeded(Handled::Succeeded(completion))
-        }
         Ok(CommitResult::Committed) => {
             let settled = completion.finish(flow);
             RunEnd::Succeeded(Handled::Decided(Disposition::Settle(settled)))
         }
-        // The earlier deferred commits may be lost, and this message must not overtake them.
-        _ if is_deferred && !caller.before_write(None).await => RunEnd::Failed(completion.lease, CANCELLED),
         Ok(CommitResult::Conflict) => RunEnd::Conflict(completion.lease),
         Err(unsettled) => {
             let attempt_error = failure::from_commit_error(flow, &completion.lease, unsettled);

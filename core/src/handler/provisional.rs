@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,7 +22,8 @@ pub(crate) type AnyTx = Box<dyn Any + Send>;
 #[derive(Debug)]
 pub(crate) struct Provisional {
     pub(crate) fingerprint: Option<Fingerprint>,
-    pub(crate) series: Arc<Series>,
+    /// Keeps the markers of its series in place.
+    pub(crate) _series: Arc<Series>,
     /// Whether a handler was given a transaction under this claim.
     pub(crate) has_run: AtomicBool,
     /// The transaction that another message's commit has begun for this claim.
@@ -34,28 +35,9 @@ pub(crate) struct Provisional {
 pub(crate) struct Series {
     /// The offsets of its messages. The worker's markers cover them while the series lives.
     pub(crate) markers: Vec<Marker>,
-    /// Whether the commit of a single message may be deferred.
-    pub(crate) may_defer: bool,
-    last_deferred: Mutex<Option<Claim>>,
-}
-
-impl Series {
-    pub(crate) fn new(markers: Vec<Marker>, may_defer: bool) -> Self {
-        Self { markers, may_defer, last_deferred: Mutex::default() }
-    }
-
-    /// Returns the claim of the lane's previous commit, if that was deferred.
-    pub(crate) fn last_deferred(&self) -> MutexGuard<'_, Option<Claim>> {
-        self.last_deferred.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl HeldClaim {
-    /// Returns `None` unless the claim is provisional.
-    pub(crate) fn series(&self) -> Option<&Series> {
-        self.provisional.as_ref().map(|provisional| &*provisional.series)
-    }
-
     pub(crate) fn has_run_provisionally(&self) -> bool {
         self.provisional.as_ref().is_some_and(|provisional| provisional.has_run.load(Ordering::Relaxed))
     }
@@ -80,7 +62,6 @@ impl HeldClaim {
 /// claims after all.
 pub(super) async fn begin<S: TransactionalStore>(
     store: &S,
-    series: &Series,
     contexts: &[Context],
     time_limit: Duration,
 ) -> Result<S::Tx, StoreError> {
@@ -95,9 +76,7 @@ pub(super) async fn begin<S: TransactionalStore>(
         return Ok(hand_out(*tx));
     }
     let keys: Vec<_> = contexts.iter().map(|context| context.held().new_key()).collect();
-    let may_defer = series.may_defer && keys.len() == 1;
-    let after = series.last_deferred().clone();
-    let begin = Begin { keys: &keys, time_limit, may_defer, after: after.as_ref() };
+    let begin = Begin { keys: &keys, time_limit };
     let begun = require_single_write(store)?.begin_with_outcomes(begin).await?;
     begun.map(hand_out).ok_or_else(|| {
         StoreError::conflict("the key's record has changed since it was looked up, or is locked")

@@ -88,7 +88,7 @@ pub(crate) fn checked_flow(
     let mut flow = settings.flow(store)?;
     handler.check(&flow.policy)?;
     warn_of_unused_batching(&flow, handler);
-    flow.tx.single_write = SingleWrite::new(&flow, inbox_mode, handler)?;
+    flow.tx.single_write = SingleWrite::new(&flow, inbox_mode, handler);
     if chosen_mode == Some(InboxMode::SingleWrite) && flow.tx.single_write.is_none() {
         tracing::warn!(
             target: "einmal::idempotent",

@@ -83,10 +83,6 @@ pub struct Begin<'a> {
     pub keys: &'a [NewKey<'a>],
     /// The time after which the handler is cancelled.
     pub time_limit: Duration,
-    /// Whether the commit may be [deferred](Finish::is_deferred).
-    pub may_defer: bool,
-    /// A deferred completion that must still exist, because this transaction must not overtake it.
-    pub after: Option<&'a Claim>,
 }
 
 /// The arguments of [`SingleWriteStore::commit_outcomes`].
@@ -96,8 +92,6 @@ pub struct Finish<'a> {
     pub completed: &'a [SettleRequest],
     /// The transaction's other keys, whose handlers failed or did not run. Their records are deleted.
     pub unused: &'a [&'a Claim],
-    /// Whether the commit may return before it is durable. It MUST NOT if queue changes were attached.
-    pub is_deferred: bool,
     /// The transaction that follows immediately. The store may begin it in the same round trip.
     pub next: Option<Begin<'a>>,
 }
@@ -117,13 +111,6 @@ pub enum Finished<Tx> {
 ///
 /// Einmal renews a provisional claim like any other. The store may refuse that, but MUST NOT wait for the key's lock.
 ///
-/// # Deferred commits
-///
-/// Einmal confirms a deferred commit by sending its completion again through
-/// [`settle_many`](super::DedupStore::settle_many). The store MUST report it as applied only once it and all earlier
-/// commits are durable, and MUST refuse it if it was lost. No lookup or claim, in any process, may return the outcome
-/// before it is durable.
-///
 /// # Examples
 ///
 /// The calls for one new key:
@@ -135,12 +122,12 @@ pub enum Finished<Tx> {
 /// use einmal::store::single_write::{Begin, Finish, Finished, NewKey, SingleWriteStore};
 ///
 /// async fn complete(store: &impl SingleWriteStore, key: NewKey<'_>) -> Result<bool, einmal::StoreError> {
-///     let begin = Begin { keys: &[key], time_limit: Duration::from_secs(60), may_defer: false, after: None };
+///     let begin = Begin { keys: &[key], time_limit: Duration::from_secs(60) };
 ///     let Some(tx) = store.begin_with_outcomes(begin).await? else { return Ok(false) };
 ///     // The handler runs here.
 ///     let verb = Transition::Complete { result: None };
 ///     let completed = &[SettleRequest { claim: key.claim.clone(), verb, group: None }];
-///     let finish = Finish { completed, unused: &[], is_deferred: false, next: None };
+///     let finish = Finish { completed, unused: &[], next: None };
 ///     Ok(matches!(store.commit_outcomes(tx, finish).await?, Finished::Committed(_)))
 /// }
 /// ```
@@ -168,8 +155,8 @@ pub trait SingleWriteStore: Send + Sync {
     /// Begins a transaction and inserts, for each key, the record that its claim and a completion without a result
     /// would leave. If this process freezes or is cut off, the store MUST roll the transaction back within the lease.
     ///
-    /// Returns `None`, promptly, if a key has a record or is locked, if the fencing token is not above that of a
-    /// deleted record, or if [`Begin::after`] is missing.
+    /// Returns `None`, promptly, if a key has a record or is locked, or if the fencing token is not above that of a
+    /// deleted record.
     ///
     /// # Errors
     /// Returns an error if the store failed. Nothing was written.

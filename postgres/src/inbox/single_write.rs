@@ -30,7 +30,6 @@ use super::{ClientError, Inbox, TxPool};
 use crate::begin::TimeLimits;
 use crate::error::is_contended;
 use crate::handler_error::with_role_remedy;
-use crate::isolation::Isolation;
 use crate::settle::{bytea_array_literal, bytea_literal, text_array};
 use crate::single_write::arguments::{FinishArguments, InsertArguments};
 use crate::single_write::sql::NOT_PRIMARY;
@@ -68,26 +67,16 @@ impl<P: TxPool> SingleWriteStore for Inbox<P> {
 
     async fn begin_with_outcomes(&self, begin: Begin<'_>) -> Result<Option<P::Tx>, StoreError> {
         let Some(NewKey { claim, .. }) = begin.keys.first() else { return Ok(None) };
-        let mut params = insert_params(&InsertArguments::new(claim, &begin));
-        // A serializable read would conflict with the inserts of neighbouring keys.
-        let may_read = self.store.inner.isolation != Isolation::Serializable;
-        let (statement, unchecked): (SelectStatement, _) = match (begin.keys, begin.after) {
-            ([_], Some(after)) if may_read => {
-                params.extend([bytea(&after.key.encode()), bytea(after.token.as_bytes())]);
-                (|sql| &sql.insert_one_after, None)
-            }
-            ([_], after) => (|sql| &sql.insert_one, after),
-            (_, after) => (|sql| &sql.insert_many, after),
+        let params = insert_params(&InsertArguments::new(claim, &begin));
+        let statement: SelectStatement = match begin.keys {
+            [_] => |sql| &sql.insert_one,
+            _ => |sql| &sql.insert_many,
         };
         let limits = TimeLimits::new(claim, begin.time_limit);
         let Some((tx, _)) = self.begin_with_locks(statement, params, limits, false).await? else {
             return Ok(None);
         };
-        let tx = self.mark(tx, None).await?;
-        Ok(match unchecked {
-            Some(after) => self.has_completion(after).await?.then_some(tx),
-            None => Some(tx),
-        })
+        self.mark(tx, None).await.map(Some)
     }
 
     async fn commit_outcomes(&self, tx: P::Tx, finish: Finish<'_>) -> Result<Finished<P::Tx>, StoreError> {
@@ -95,9 +84,7 @@ impl<P: TxPool> SingleWriteStore for Inbox<P> {
         match self.finish_and_commit(tx, finish).await {
             Ok(()) => {
                 key.into_iter().for_each(|key| self.store.inner.suspects.remove(key));
-                if !finish.is_deferred {
-                    self.store.inner.remember_committed(finish.completed);
-                }
+                self.store.inner.remember_committed(finish.completed);
                 Ok(Finished::Committed(None))
             }
             Err(Refusal::ReadOnly) => {
@@ -158,7 +145,7 @@ impl<P: TxPool> Inbox<P> {
         }
         let tx = ScopeGuard::into_inner(tx);
         let joined = if self.may_join_finish(finish) {
-            let sql = self.sql.finish_and_commit(finish.completed.len(), finish.is_deferred);
+            let sql = self.sql.finish_and_commit(finish.completed.len());
             self.check_and_commit(tx, &sql).await
         } else {
             Joined::NotSent(tx)
@@ -203,8 +190,7 @@ impl<P: TxPool> Inbox<P> {
         for (age, max_age) in
             [(Duration::ZERO, retention * MAX_RETENTION_SHARE), (Duration::MAX, f64::INFINITY)]
         {
-            let arguments =
-                FinishArguments::new(&self.store.inner, finish.completed, finish.is_deferred, age);
+            let arguments = FinishArguments::new(&self.store.inner, finish.completed, age);
             let (sql, params) = self.finish_statement(&arguments, max_age);
             if P::execute(tx, sql, &params).await.map_err(Refusal::from_check::<P>)? > 0 {
                 break;
@@ -215,10 +201,9 @@ impl<P: TxPool> Inbox<P> {
 
     fn finish_statement(&self, arguments: &FinishArguments, max_age: f64) -> (&str, Vec<String>) {
         if arguments.completed == 1 && arguments.keys.is_empty() {
-            return (&self.sql.finish_one, vec![arguments.is_deferred.to_string(), max_age.to_string()]);
+            return (&self.sql.finish_one, vec![max_age.to_string()]);
         }
         let params = vec![
-            arguments.is_deferred.to_string(),
             arguments.completed.to_string(),
             bytea_array(&arguments.keys),
             nullable_bytea_array(&arguments.results),
@@ -240,7 +225,7 @@ fn insert_params(arguments: &InsertArguments<'_>) -> Vec<String> {
             [bytea_array(keys), bytea_array(tokens), nullable_bytea_array(fingerprints)]
         }
     };
-    let numbers = [arguments.fence, arguments.first_at, arguments.retention, arguments.flags.into()];
+    let numbers = [arguments.fence, arguments.first_at, arguments.retention];
     bytes.into_iter().chain(numbers.map(|number| number.to_string())).collect()
 }
 

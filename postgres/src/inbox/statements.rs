@@ -12,9 +12,6 @@ use crate::settle::bytea_array_literal;
 use crate::single_write::Statements;
 use crate::store::StoreInner;
 
-/// A commit is never deferred if queue changes were attached.
-const IS_DEFERRED: &str = "($1 AND current_setting('einmal.attached', true) IS DISTINCT FROM 'on')";
-
 /// Selects one row per applied request, and none if the server was made read-only since the transaction began.
 const SETTLE: &str = "SELECT 1 FROM @@settle(
     $1::text::bytea[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::int2[], $6::text::int8[],
@@ -31,8 +28,6 @@ const SETTLE_AND_COMMIT: &str =
 #[derive(Debug)]
 pub(super) struct TextStatements {
     pub(super) insert_one: String,
-    /// Also requires a completion, whose key and token are two more parameters.
-    pub(super) insert_one_after: String,
     pub(super) insert_many: String,
     pub(super) lock_claims: String,
     /// Both forms take a maximum age in seconds as their last parameter, and select no row in an older transaction.
@@ -45,52 +40,43 @@ pub(super) struct TextStatements {
     /// The template of [`Self::settle_and_commit`].
     joined_settle: String,
     pub(super) delete_unused: String,
-    /// Attaches queue changes if the inbox's transaction is open, and keeps its commit from being deferred.
-    pub(super) attach_if_open: String,
 }
 
 impl TextStatements {
     pub(super) fn new(store: &StoreInner) -> Self {
         let first = Statements::with_guard(&store.names, "@SET_LIMITS");
-        let with_limits = |sql: &str, types: &[&str], condition: &str| {
+        let with_limits = |sql: &str, types: &[&str]| {
             let set_limits = format!(
                 "(SELECT set_config('einmal.lock_timeout', current_setting('lock_timeout'), true)
-                FROM ({} OFFSET 0) limits WHERE {condition}) IS NOT NULL",
+                FROM ({} OFFSET 0) limits) IS NOT NULL",
                 *SET_LIMITS
             );
             bind(sql, LIMIT_PARAMS, types).replace("@SET_LIMITS", &set_limits)
         };
-        let insert_types = |bytes| [bytes, bytes, bytes, "int8", "int8", "int8", "int2"];
-        let insert = |sql: &str, bytes, condition: &str| {
-            with_limits(
-                &sql.replace("$8", "current_setting('einmal.lock_timeout')"),
-                &insert_types(bytes),
-                condition,
-            )
+        let insert_types = |bytes| [bytes, bytes, bytes, "int8", "int8", "int8"];
+        let insert = |sql: &str, bytes| {
+            with_limits(&sql.replace("$7", "current_setting('einmal.lock_timeout')"), &insert_types(bytes))
         };
         let one = first.insert_one.replace("$3", "nullif($3, '')");
-        let after = bind(&first.find_completion, LIMIT_PARAMS + insert_types("bytea").len(), &["bytea"; 2]);
 
         let last = Statements::with_guard(&store.names, IS_OPEN);
         let finish = |sql: &str, types: &[&str]| {
-            let sql = sql.replace("$1", IS_DEFERRED);
             bind(
                 &format!("{sql} HAVING date_part('epoch', clock_timestamp() - now()) <= ${}", types.len()),
                 0,
                 types,
             )
         };
-        let joined = |sql: &str| format!("{}; COMMIT AND CHAIN", sql.replace("$1", IS_DEFERRED));
+        let joined = |sql: &str| format!("{sql}; COMMIT AND CHAIN");
         let settle = preserve_commit_level(&store.names.render(&format!("{SETTLE} AND {IS_OPEN}")));
         Self {
-            insert_one: insert(&one, "bytea", "true"),
-            insert_one_after: insert(&one, "bytea", &format!("EXISTS ({after})")),
-            insert_many: insert(&first.insert_many, "bytea[]", "true"),
-            lock_claims: with_limits(&first.lock_claims, &["bytea[]"; 2], "true"),
-            finish_one: finish(&last.finish_one, &["bool", "float8"]),
+            insert_one: insert(&one, "bytea"),
+            insert_many: insert(&first.insert_many, "bytea[]"),
+            lock_claims: with_limits(&first.lock_claims, &["bytea[]"; 2]),
+            finish_one: finish(&last.finish_one, &["float8"]),
             finish_many: finish(
                 &last.finish_many,
-                &["bool", "int8", "bytea[]", "bytea[]", "int2[]", "int8", "float8"],
+                &["int8", "bytea[]", "bytea[]", "int2[]", "int8", "float8"],
             ),
             joined_one: joined(&last.finish_one),
             joined_many: joined(&last.finish_unchanged),
@@ -99,10 +85,6 @@ impl TextStatements {
                 .replace("@SETTLE", &settle),
             settle,
             delete_unused: bind(&last.delete_unused, 0, &["bytea[]"]),
-            attach_if_open: format!(
-                "SELECT set_config('einmal.attached', 'on', true) FROM ({} OFFSET 0) attached",
-                store.queue.attach.text_params_if_open
-            ),
         }
     }
 
@@ -110,9 +92,9 @@ impl TextStatements {
     /// rows before the commit runs, so it can refuse only by raising an error.
     ///
     /// A request with two statements can't have parameters. The chained transaction is the one that the client ends.
-    pub(super) fn finish_and_commit(&self, completed: usize, is_deferred: bool) -> String {
+    pub(super) fn finish_and_commit(&self, completed: usize) -> String {
         let sql = if completed == 1 { &self.joined_one } else { &self.joined_many };
-        sql.replace("$1", &is_deferred.to_string()).replace("$2", &completed.to_string())
+        sql.replace("$1", &completed.to_string())
     }
 
     /// Returns [`Self::settle`] with the `params` of `count` requests as literals, followed by the commit.

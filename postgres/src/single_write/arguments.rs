@@ -8,7 +8,7 @@ use tokio_postgres::types::Type;
 
 use super::Statements;
 use crate::pool::Param;
-use crate::record::{DEFERRED, TOO_LONG, encode_fingerprint, fence_to_sql, micros};
+use crate::record::{TOO_LONG, encode_fingerprint, fence_to_sql, micros};
 use crate::settle::encode_result;
 use crate::store::StoreInner;
 
@@ -24,7 +24,6 @@ pub(crate) struct InsertArguments<'a> {
     pub(crate) fence: i64,
     pub(crate) first_at: i64,
     pub(crate) retention: i64,
-    pub(crate) flags: i16,
 }
 
 impl<'a> InsertArguments<'a> {
@@ -42,7 +41,6 @@ impl<'a> InsertArguments<'a> {
             fence: fence_to_sql(first.fence),
             first_at: i64::try_from(first.first_at.as_micros()).unwrap_or_default(),
             retention: micros(first.rules.retention),
-            flags: if begin.may_defer { DEFERRED } else { 0 },
         }
     }
 
@@ -50,15 +48,14 @@ impl<'a> InsertArguments<'a> {
         &'s self,
         sql: &'s Statements,
         lock_timeout: &'s String,
-    ) -> (&'s str, [Param<'s>; 8]) {
-        let mut params: [Param<'s>; 8] = [
+    ) -> (&'s str, [Param<'s>; 7]) {
+        let mut params: [Param<'s>; 7] = [
             (&self.keys, Type::BYTEA_ARRAY),
             (&self.tokens, Type::BYTEA_ARRAY),
             (&self.fingerprints, Type::BYTEA_ARRAY),
             (&self.fence, Type::INT8),
             (&self.first_at, Type::INT8),
             (&self.retention, Type::INT8),
-            (&self.flags, Type::INT2),
             (lock_timeout, Type::TEXT),
         ];
         let ([key], [token], [fingerprint]) = (&*self.keys, &*self.tokens, &*self.fingerprints) else {
@@ -75,7 +72,6 @@ impl<'a> InsertArguments<'a> {
 /// The arguments of the last statement before the commit.
 #[derive(Default)]
 pub(crate) struct FinishArguments {
-    pub(crate) is_deferred: bool,
     pub(crate) completed: i64,
     /// The keys whose records change.
     pub(crate) keys: Vec<Vec<u8>>,
@@ -86,13 +82,8 @@ pub(crate) struct FinishArguments {
 
 impl FinishArguments {
     /// `age` is the time since the insert.
-    pub(crate) fn new(
-        store: &StoreInner,
-        completed: &[SettleRequest],
-        is_deferred: bool,
-        age: Duration,
-    ) -> Self {
-        let mut all = Self { is_deferred, ..Self::default() };
+    pub(crate) fn new(store: &StoreInner, completed: &[SettleRequest], age: Duration) -> Self {
+        let mut all = Self::default();
         for SettleRequest { claim, verb, .. } in completed {
             all.completed += 1;
             if let Transition::Complete { result } = verb
@@ -111,16 +102,12 @@ impl FinishArguments {
 
     pub(super) fn statement<'s>(&'s self, sql: &'s Statements) -> (&'s str, Vec<Param<'s>>) {
         if self.completed == 1 && self.keys.is_empty() {
-            return (&sql.finish_one, vec![(&self.is_deferred, Type::BOOL)]);
+            return (&sql.finish_one, Vec::new());
         }
         if self.keys.is_empty() {
-            return (
-                &sql.finish_unchanged,
-                vec![(&self.is_deferred, Type::BOOL), (&self.completed, Type::INT8)],
-            );
+            return (&sql.finish_unchanged, vec![(&self.completed, Type::INT8)]);
         }
         let params: Vec<Param<'s>> = vec![
-            (&self.is_deferred, Type::BOOL),
             (&self.completed, Type::INT8),
             (&self.keys, Type::BYTEA_ARRAY),
             (&self.results, Type::BYTEA_ARRAY),

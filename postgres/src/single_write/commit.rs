@@ -43,7 +43,6 @@ impl<'a> Next<'a> {
         let first = begin.keys.first()?.claim;
         let limits = TimeLimits::new(first, begin.time_limit).with_locks().within(&tx.client.server);
         let can_follow = store.has_session_state()
-            && begin.after.is_none()
             && tx.client.time_limits == Some(limits)
             && !store.suspects.has(&first.key)
             && store.connections.may_keep(&tx.client)
@@ -63,12 +62,11 @@ pub(super) async fn commit(
     finish: Finish<'_>,
 ) -> Result<Finished<PostgresTx>, StoreError> {
     let misuse = |message: &str| Err(StoreError::new(StoreErrorKind::Misuse, message));
-    let Some(inserted) = tx.inserted.filter(|_| Arc::ptr_eq(&tx.store, store)) else {
+    let Some(inserted_at) = tx.inserted_at.filter(|_| Arc::ptr_eq(&tx.store, store)) else {
         return misuse("the transaction was not begun with its outcomes in this store");
     };
     tx.prepare_commit();
-    let is_deferred = finish.is_deferred && inserted.may_defer;
-    let arguments = FinishArguments::new(store, finish.completed, is_deferred, inserted.at.elapsed());
+    let arguments = FinishArguments::new(store, finish.completed, inserted_at.elapsed());
     let next = finish.next.filter(|_| tx.postponed.is_empty()).and_then(|begin| Next::new(store, &tx, begin));
     let response = {
         let send = pin!(send(&tx, &arguments, finish.unused, next.as_ref()));
@@ -76,9 +74,7 @@ pub(super) async fn commit(
     };
     let (failure, is_counted) = match response {
         Ok(Ok(has_begun_next)) => {
-            if !is_deferred {
-                store.remember_committed(finish.completed);
-            }
+            store.remember_committed(finish.completed);
             let Some(Next { first, begin, .. }) = next else {
                 return tx.end(Ok(()), None).await.map(|_| Finished::Committed(None));
             };

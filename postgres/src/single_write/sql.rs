@@ -29,14 +29,14 @@ pub(crate) fn needs_claim(state: &str) -> bool {
 }
 
 /// Inserts one outcome. The parameters are the key, token, fingerprint, fencing token, time of the lookup, retention,
-/// flags, and the handler's `lock_timeout`.
+/// and the handler's `lock_timeout`.
 const INSERT_ONE: &str = "INSERT INTO @@records (
     generation, fence, first_at, expires_at, look_at, until, ended_fence,
     failures, interruptions, crashes, attempts, state, flags,
     ended_by, key, token, ended_token, print
 ) VALUES (
     $4, $4, $5, @@now() + $6, $5 + $6, @@now(), $4,
-    0, 0, 0, 1, @STATE_COMPLETED, CASE WHEN @BEFORE IS NOT NULL THEN $7 END,
+    0, 0, 0, 1, @STATE_COMPLETED, CASE WHEN @BEFORE IS NOT NULL THEN 0 END,
     @ENDED_BY_COMPLETION, $1, NULL, $2, $3
 ) RETURNING @AFTER";
 
@@ -48,7 +48,7 @@ const INSERT_MANY: &str = "WITH new AS (
         ended_by, key, token, ended_token, print
     ) SELECT
         $4, $4, $5, c.at + $6, $5 + $6, c.at, $4,
-        0, 0, 0, 1, @STATE_COMPLETED, $7,
+        0, 0, 0, 1, @STATE_COMPLETED, 0,
         @ENDED_BY_COMPLETION, i.key, NULL, i.token, i.print
     FROM (SELECT (SELECT @@now() WHERE @BEFORE IS NOT NULL)) c (at), unnest($1, $2, $3) i (key, token, print)
     RETURNING 1
@@ -58,19 +58,19 @@ SELECT count(*), @AFTER FROM new";
 const BEFORE_INSERT: &str = "set_config('lock_timeout', '10', @ASSERT_OPEN)";
 /// The barrier is read last, so that it includes a record of the same key that was deleted concurrently.
 const AFTER_INSERT: &str =
-    "set_config('lock_timeout', $8, $4 > pg_sequence_last_value('@@barrier') OR @@below_barrier() > 0)";
+    "set_config('lock_timeout', $7, $4 > pg_sequence_last_value('@@barrier') OR @@below_barrier() > 0)";
 
-/// The last statement before the commit of one outcome without a result. `$1` says whether the commit is deferred.
+/// The last statement before the commit of one outcome without a result.
 ///
 /// Keys are counted in a sequence, which takes no lock. That comes last, because a sequence is not rolled back.
 const FINISH_ONE: &str = "SELECT @PREPARE_COMMIT, nextval('@@made')";
 
-/// [`FINISH_ONE`] for `$2` outcomes. Preparing the upsert of [`FINISH_MANY`] would cost more than counting them.
+/// [`FINISH_ONE`] for `$1` outcomes. Preparing the upsert of [`FINISH_MANY`] would cost more than counting them.
 const FINISH_UNCHANGED: &str =
-    "SELECT count(nextval('@@made')) FROM generate_series(1, (SELECT $2 WHERE @PREPARE_COMMIT IS NOT NULL))";
+    "SELECT count(nextval('@@made')) FROM generate_series(1, (SELECT $1 WHERE @PREPARE_COMMIT IS NOT NULL))";
 
-/// The general form of [`FINISH_ONE`]. `$2` is the number of completed keys. The keys `$3` get the results `$4` and the
-/// additional flags `$5`, and their retention `$6` starts again. The transaction has inserted their rows, so the
+/// The general form of [`FINISH_ONE`]. `$1` is the number of completed keys. The keys `$2` get the results `$3` and the
+/// additional flags `$4`, and their retention `$5` starts again. The transaction has inserted their rows, so the
 /// zeros are never stored.
 const FINISH_MANY: &str = "WITH stored AS (
     INSERT INTO @@records AS t (
@@ -78,17 +78,17 @@ const FINISH_MANY: &str = "WITH stored AS (
         failures, interruptions, crashes, attempts, state, flags,
         ended_by, key, token, ended_token, print, data
     ) SELECT
-        0, 0, 0, @@now() + $6, 0, @@now(), NULL,
+        0, 0, 0, @@now() + $5, 0, @@now(), NULL,
         0, 0, 0, 1, @STATE_COMPLETED, i.flags,
         NULL, i.key, NULL, NULL, NULL, i.data
-    FROM unnest($3, $4, $5) i (key, data, flags) WHERE @OPEN
+    FROM unnest($2, $3, $4) i (key, data, flags) WHERE @OPEN
     ON CONFLICT (key) DO UPDATE SET
         data = excluded.data, flags = t.flags | excluded.flags, expires_at = excluded.expires_at, until = excluded.until
     RETURNING 1
 )
-SELECT count(*), @PREPARE_COMMIT, (SELECT count(nextval('@@made')) FROM generate_series(1, (SELECT $2))) FROM stored";
+SELECT count(*), @PREPARE_COMMIT, (SELECT count(nextval('@@made')) FROM generate_series(1, (SELECT $1))) FROM stored";
 
-const PREPARE_COMMIT: &str = "set_config('synchronous_commit', CASE WHEN $1 THEN 'off' ELSE @LEVEL END,
+const PREPARE_COMMIT: &str = "set_config('synchronous_commit', @LEVEL,
     CASE current_setting('default_transaction_read_only') WHEN 'off' THEN @ASSERT_OPEN
     ELSE ('einmal: the server is read-only: ' || pg_backend_pid()::text)::date IS NULL END)";
 

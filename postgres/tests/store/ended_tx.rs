@@ -190,7 +190,7 @@ async fn rolled_back_writes_after_a_commit_are_logged_with_their_id<D: Driver>()
     let Some(rig) = rig::<D>().await else { return };
     let errors = |id: &str| rig.logs.count(&["ERROR", "was rolled back", &format!("{id:?}")]);
     for (n, mode, lanes) in
-        [(1, InboxMode::SingleWrite, Lanes::None), (2, InboxMode::DeferredFsync, Lanes::Partition)]
+        [(1, InboxMode::SingleWrite, Lanes::None), (2, InboxMode::SingleWrite, Lanes::Partition)]
     {
         let booked = rig.run(1, mode, lanes, &format!("a{n} restarts{n} x{n}")).await;
         assert_eq!(booked, format!("a{n}/1 restarts{n}/1 x{n}/1"));

@@ -17,15 +17,13 @@ use crate::queue::entry;
 test_every_driver!(
     new_messages_are_stored_without_a_claim,
     each_message_is_booked_once_despite_faults,
-    commit_is_deferred_only_if_nothing_was_attached,
+    commit_waits_for_the_disk_whatever_the_handler_sets,
     frozen_process_loses_its_lock_before_its_first_statement,
     read_only_connection_is_replaced,
     retention_restarts_at_the_commit_of_a_long_transaction,
     handler_starts_with_its_own_timeouts_running,
     commit_fails_if_the_transaction_has_ended_or_the_server_is_read_only,
 );
-
-const SINGLE_WRITE_MODES: [InboxMode; 2] = [InboxMode::SingleWrite, InboxMode::DeferredFsync];
 
 /// Opens a store, and logs the state and the commit level of each inserted record in the table `inserts`.
 async fn open<D: Driver>() -> Option<(Ledger, D::Store)> {
@@ -72,7 +70,7 @@ async fn try_begin<S: TransactionalStore>(store: &S, request: ClaimRequest) -> O
         rules: request.rules,
     };
     let keys = &[NewKey { claim: &claim, fingerprint: None }];
-    let begin = Begin { keys, time_limit: Duration::MAX, may_defer: true, after: None };
+    let begin = Begin { keys, time_limit: Duration::MAX };
     let tx = store.begin_with_outcomes(begin).await.ok()??;
     Some((claim, tx))
 }
@@ -82,10 +80,9 @@ pub(crate) async fn commit<S: TransactionalStore>(
     store: &S,
     claim: Claim,
     tx: S::Tx,
-    is_deferred: bool,
 ) -> Result<bool, StoreError> {
     let completed = &[SettleRequest { claim, verb: Transition::Complete { result: None }, group: None }];
-    let finish = Finish { completed, unused: &[], is_deferred, next: None };
+    let finish = Finish { completed, unused: &[], next: None };
     let finished = store.single_write().unwrap().commit_outcomes(tx, finish).await?;
     Ok(matches!(finished, Finished::Committed(_)))
 }
@@ -104,49 +101,42 @@ async fn preallocate_pages(ledger: &Ledger) {
 async fn new_messages_are_stored_without_a_claim<D: Driver>() {
     let Some((ledger, store)) = open::<D>().await else { return };
     preallocate_pages(&ledger).await;
-    for mode in SINGLE_WRITE_MODES {
-        for case @ (style, lanes) in Style::with_lanes() {
-            ledger.clear().await;
-            ledger.run(&store, case, ledger.with_manual_clock(style.settings(mode)), "a b sends").await;
-            ledger.run(&store, case, style.settings(mode), "sends a b a").await;
-            let defers = (mode, style, lanes) == (InboxMode::DeferredFsync, Style::Single, Lanes::Partition);
-            let levels = if defers { "off off on" } else { "on on on" };
-            assert_eq!(take_inserts(&ledger).await, levels, "{mode:?} {case:?}");
-            assert_eq!(ledger.booked(lanes).await, "a b sends", "{mode:?} {case:?}");
-            assert_eq!(store.stats().await.unwrap().keys, 3, "{mode:?} {case:?}");
-            for id in ["a", "b", "sends"] {
-                let record = store.get(&request(id).key).await.unwrap().unwrap();
-                let Phase::Completed(outcome) = record.phase else { panic!("{record:?}") };
-                assert_eq!(outcome.result.bytes().unwrap(), id);
-                assert_eq!((outcome.attempt, ledger.runs(id)), (1, 1));
-            }
+    let mode = InboxMode::SingleWrite;
+    for case @ (style, lanes) in Style::with_lanes() {
+        ledger.clear().await;
+        ledger.run(&store, case, ledger.with_manual_clock(style.settings(mode)), "a b sends").await;
+        ledger.run(&store, case, style.settings(mode), "sends a b a").await;
+        assert_eq!(take_inserts(&ledger).await, "on on on", "{case:?}");
+        assert_eq!(ledger.booked(lanes).await, "a b sends", "{case:?}");
+        assert_eq!(store.stats().await.unwrap().keys, 3, "{case:?}");
+        for id in ["a", "b", "sends"] {
+            let record = store.get(&request(id).key).await.unwrap().unwrap();
+            let Phase::Completed(outcome) = record.phase else { panic!("{record:?}") };
+            assert_eq!(outcome.result.bytes().unwrap(), id);
+            assert_eq!((outcome.attempt, ledger.runs(id)), (1, 1));
         }
     }
-    assert_eq!(store.queue().unwrap().look().await.unwrap()[0].waiting, 12);
+    assert_eq!(store.queue().unwrap().look().await.unwrap()[0].waiting, 6);
 }
 
 async fn each_message_is_booked_once_despite_faults<D: Driver>() {
-    futures_util::future::join_all(SINGLE_WRITE_MODES.map(async |mode| {
-        let Some((ledger, store)) = open::<D>().await else { return };
-        ledger.assert_each_message_is_booked_once(store, mode).await;
-    }))
-    .await;
+    let Some((ledger, store)) = open::<D>().await else { return };
+    ledger.assert_each_message_is_booked_once(store, InboxMode::SingleWrite).await;
 }
 
-async fn commit_is_deferred_only_if_nothing_was_attached<D: Driver>() {
+async fn commit_waits_for_the_disk_whatever_the_handler_sets<D: Driver>() {
     let Some((ledger, store)) = open::<D>().await else { return };
-    for (set, is_deferred, attached, expected) in [
-        ("off", false, 0, "on"),
-        ("remote_apply", false, 0, "remote_apply"),
-        ("on", true, 1, "on"),
-        ("remote_apply", true, 2, "remote_apply"),
-        ("on", true, 0, "off"),
+    for (set, attached, expected) in [
+        ("off", 0, "on"),
+        ("remote_apply", 0, "remote_apply"),
+        ("off", 1, "on"),
+        ("remote_apply", 2, "remote_apply"),
     ] {
-        let id = format!("{set} {is_deferred} {attached}");
+        let id = format!("{set} {attached}");
         let (claim, mut tx) = begin(&store, &id).await;
         tx.run(format!("SET LOCAL synchronous_commit = {set}")).await.unwrap();
         store.attach(&mut tx, vec![entry(1, "e"); attached].into()).await.unwrap();
-        assert!(commit(&store, claim, tx, is_deferred).await.unwrap());
+        assert!(commit(&store, claim, tx).await.unwrap());
         assert_eq!(take_inserts(&ledger).await, expected, "{id}");
     }
 }
@@ -167,7 +157,7 @@ async fn frozen_process_loses_its_lock_before_its_first_statement<D: Driver>() {
         runtime.block_on(schema.run("SET lock_timeout = '120s'; LOCK @.records IN SHARE MODE"));
     });
     wait.join().unwrap();
-    commit(&store, claim, tx, false).await.unwrap_err();
+    commit(&store, claim, tx).await.unwrap_err();
 }
 
 async fn read_only_connection_is_replaced<D: Driver>() {
@@ -193,7 +183,7 @@ async fn retention_restarts_at_the_commit_of_a_long_transaction<D: Driver>() {
     let (claim, mut tx) = try_begin(&store, short).await.unwrap();
     tx.run("SELECT pg_sleep(0.31)".to_owned()).await.unwrap();
     ledger.schema.advance(claim.rules.retention).await;
-    assert!(commit(&store, claim, tx, false).await.unwrap());
+    assert!(commit(&store, claim, tx).await.unwrap());
     assert!(store.get(&request("a").key).await.unwrap().is_some());
     assert_eq!(store.stats().await.unwrap().keys, 1);
 }
@@ -204,7 +194,7 @@ async fn handler_starts_with_its_own_timeouts_running<D: Driver>() {
     let sql = "INSERT INTO @.ledger VALUES (concat_ws(' ', current_setting('statement_timeout'),
         current_setting('idle_in_transaction_session_timeout'), current_setting('lock_timeout')))";
     tx.run(ledger.schema.sql(sql)).await.unwrap();
-    assert!(commit(&store, claim, tx, false).await.unwrap());
+    assert!(commit(&store, claim, tx).await.unwrap());
     assert_eq!(ledger.commits().await, ["30s 30s 27s"]);
 }
 
@@ -213,7 +203,7 @@ async fn commit_fails_if_the_transaction_has_ended_or_the_server_is_read_only<D:
     for sql in ["SELECT 1 / 0", "ROLLBACK", "SET LOCAL default_transaction_read_only = on"] {
         let (claim, mut tx) = begin(&store, sql).await;
         let _ = tx.run(sql.to_owned()).await;
-        let error = commit(&store, claim, tx, false).await.unwrap_err();
+        let error = commit(&store, claim, tx).await.unwrap_err();
         assert_eq!(error.is_retryable(), sql.contains("read_only"), "{sql}: {error}");
         assert_eq!(
             (take_inserts(&ledger).await.as_str(), store.stats().await.unwrap().keys),

@@ -94,7 +94,7 @@ impl<P: Pool> Rig<P> {
     async fn commit_after(&self, id: &str, sql: &str) -> Result<bool, StoreError> {
         let (claim, mut tx) = self.book(id).await;
         let _ = tx.run(self.ledger.schema.sql(sql)).await;
-        commit(&self.inbox, claim, tx, false).await
+        commit(&self.inbox, claim, tx).await
     }
 
     /// Books the ID of each of the ordinary `claims`, runs `sql` without looking at its result, and completes them.
@@ -195,7 +195,7 @@ async fn stale_owner_commits_nothing<P: Pool>() {
         ledger.schema.run("BEGIN; LOCK @.records IN SHARE MODE; COMMIT").await;
         assert!(successor.commit_after(id, "SELECT").await.unwrap());
         let _ = tx.run(ledger.schema.sql("INSERT INTO @.ledger VALUES ('stale')")).await;
-        commit(&stale.inbox, claim, tx, false).await.unwrap_err();
+        commit(&stale.inbox, claim, tx).await.unwrap_err();
     }
     stale.assert_committed(&["a", "b"]).await;
 }
@@ -290,7 +290,7 @@ async fn cancelled_commit_is_atomic_and_returns_a_clean_connection<P: Pool>() {
     for round in 0..200 {
         let id = format!("{round:03}");
         let (claim, tx) = rig.book(&id).await;
-        let (mut committing, mut polls) = (Box::pin(commit(&rig.inbox, claim, tx, false)), 0..max_polls);
+        let (mut committing, mut polls) = (Box::pin(commit(&rig.inbox, claim, tx)), 0..max_polls);
         let has_finished = poll_fn(|context| match polls.next().map(|_| committing.as_mut().poll(context)) {
             Some(Poll::Ready(committed)) => Poll::Ready(committed.unwrap()),
             Some(Poll::Pending) if !polls.is_empty() => Poll::Pending,
@@ -320,7 +320,7 @@ async fn shared_transaction_counts_only_its_completed_keys<P: Pool>() {
     let (first, _) = begin(&inbox, "a").await;
     let claims = ["a", "b", "unused"].map(|id| Claim { key: request(id).key, ..first.clone() });
     let keys = &claims.each_ref().map(|claim| NewKey { claim, fingerprint: None });
-    let all = Begin { keys, time_limit: Duration::MAX, may_defer: false, after: None };
+    let all = Begin { keys, time_limit: Duration::MAX };
     let tx = inbox.begin_with_outcomes(all).await.unwrap().unwrap();
     let [a, b, unused] = claims;
     let completed = &[a, b].map(|claim| SettleRequest {
@@ -328,7 +328,7 @@ async fn shared_transaction_counts_only_its_completed_keys<P: Pool>() {
         verb: Transition::Complete { result: None },
         group: None,
     });
-    let finish = Finish { completed, unused: &[&unused], is_deferred: false, next: None };
+    let finish = Finish { completed, unused: &[&unused], next: None };
     assert!(matches!(inbox.commit_outcomes(tx, finish).await.unwrap(), Finished::Committed(None)));
     assert!(pool.is_clean().await && String::from_utf8_lossy(&sent.lock().unwrap()).contains(JOINED));
     assert_eq!(inbox.stats().await.unwrap().keys, 2);

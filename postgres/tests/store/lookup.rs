@@ -61,7 +61,7 @@ async fn begin(store: &PostgresStore, requests: &[ClaimRequest]) -> (PostgresTx,
     };
     let claims: Vec<_> = requests.iter().map(provisional).collect();
     let keys: Vec<_> = claims.iter().map(|claim| NewKey { claim, fingerprint: None }).collect();
-    let begin = Begin { keys: &keys, time_limit: WAIT_TIMEOUT, may_defer: true, after: None };
+    let begin = Begin { keys: &keys, time_limit: WAIT_TIMEOUT };
     (store.single_write().unwrap().begin_with_outcomes(begin).await.unwrap().unwrap(), claims)
 }
 
@@ -69,12 +69,21 @@ fn write(claim: &Claim, verb: Transition) -> SettleRequest {
     SettleRequest { claim: claim.clone(), verb, group: None }
 }
 
-async fn commit_deferred(store: &PostgresStore, id: &str) -> Claim {
-    let (tx, mut claims) = begin(store, &[request(id)]).await;
+async fn commit(store: &PostgresStore, id: &str) {
+    let (tx, claims) = begin(store, &[request(id)]).await;
     let completed = &[write(&claims[0], Transition::Complete { result: None })];
-    let finish = Finish { completed, unused: &[], is_deferred: true, next: None };
+    let finish = Finish { completed, unused: &[], next: None };
     let finished = store.single_write().unwrap().commit_outcomes(tx, finish).await.unwrap();
     assert!(matches!(finished, Finished::Committed(None)));
+}
+
+/// Commits an outcome as a worker of 0.1 may: flagged, and without waiting for the disk.
+async fn commit_deferred(store: &PostgresStore, id: &str) -> Claim {
+    let (tx, mut claims) = begin(store, &[request(id)]).await;
+    let sql = "UPDATE einmal.records SET flags = flags | 8 WHERE xmin = pg_current_xact_id()::xid;
+        SET LOCAL synchronous_commit = off;
+        COMMIT";
+    tx.batch_execute(sql).await.unwrap();
     claims.remove(0)
 }
 
@@ -171,7 +180,7 @@ async fn key_is_not_absent_near_the_key_limit_or_once_scopes_are_counted() {
     assert_eq!(find(&small, "new").await, Found::Other);
     let store = schema.store().await;
     assert_eq!(find(&store, "new").await, Found::Absent);
-    commit_deferred(&store, "done").await;
+    commit(&store, "done").await;
     schema.run("SELECT @.recount(true)").await;
     assert_eq!(find(&store, "new").await, Found::Other);
     assert!(matches!(find(&store, "done").await, Found::Outcome(_)));

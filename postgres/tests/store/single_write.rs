@@ -140,10 +140,6 @@ fn single_write() -> Settings {
     Style::Single.settings(InboxMode::SingleWrite)
 }
 
-fn deferred() -> Settings {
-    Style::Single.settings(InboxMode::DeferredFsync)
-}
-
 fn short_lease() -> Settings {
     let lease = Duration::from_secs(4);
     single_write().policy(Policy::builder().lease(lease).retention(lease * 50).build().unwrap())
@@ -223,9 +219,9 @@ async fn pooler_gets_single_writes_without_session_state() {
     let Some(book) = Book::create().await else { return };
     let (proxy, sent) = recording(&pooler.address).await;
     let config = book.ledger.schema.config_at(&proxy.address).pooler(true);
-    book.run(config.clone(), deferred(), "a b c a").await;
+    book.run(config.clone(), single_write(), "a b c a").await;
     assert_eq!(book.writes("operation").await, "INSERT INSERT INSERT");
-    assert_failures_lose_nothing(&book.ledger, config, InboxMode::DeferredFsync).await;
+    assert_failures_lose_nothing(&book.ledger, config, InboxMode::SingleWrite).await;
     assert_eq!(["AND CHAIN", "SET SESSION"].map(|text| occurrences(&sent, text)), [0, 0]);
 }
 
@@ -371,71 +367,12 @@ impl<'a> UnflushedServer<'a> {
     }
 }
 
-/// Crashes the server while a handler waits, after a second store has processed `duplicate`. Returns what was booked
-/// directly after the crash, and at the end.
-async fn crash_during(ids: &str, duplicate: Option<&str>) -> Option<[String; 2]> {
-    let (_dir, cluster) = dedicated::cluster("single_write")?;
-    let (mut book, server) = UnflushedServer::start(&cluster).await;
-    book.awaits_origin = true;
-    // This connects early and runs no worker, so that no startup or maintenance can flush the WAL.
-    let second = Idempotent::in_tx(book.ledger.schema.store().await, book.clone(), single_write()).unwrap();
-    let crash = book.while_waiting(async {
-        if let Some(id) = duplicate {
-            let headers = vec![("message-id".into(), Some(id.to_owned().into()))];
-            let delivery = Delivery::new(Position::in_log("other", 0, 0), None).with_headers(headers);
-            let _ = second.process(&delivery, &CancellationToken::new()).await;
-        }
-        server.crash().await;
-        book.booked().await
-    });
-    // The worker's clock stands still until the crash, or it would confirm its commits while the handler waits.
-    let clock = ManualClock::new();
-    let tick = async {
-        book.resumed.cancelled().await;
-        loop {
-            tokio::time::sleep(TICK).await;
-            clock.advance(TICK);
-        }
-    };
-    let (store, survivors) = tokio::select! {
-        both = join(book.run(book.config(), deferred().clock(clock.shared()), ids), crash) => both,
-        never = tick => never,
-    };
-    let queued: u64 = store.queue().unwrap().look().await.unwrap().iter().map(|queue| queue.waiting).sum();
-    assert_eq!(queued, u64::from(ids.contains("sends")));
-    Some([survivors, book.booked().await])
-}
-
-#[tokio::test]
-async fn deferred_commits_that_a_crash_undoes_run_again_in_order() {
-    let Some(booked) = Box::pin(crash_during("a b waits z", None)).await else { return };
-    assert_eq!(booked, ["", "a b waits z"]);
-}
-
-#[tokio::test]
-async fn durable_write_after_a_reconnect_does_not_confirm_lost_commits() {
-    let Some(booked) = Box::pin(crash_during("a b waits-and-ignores z", None)).await else { return };
-    assert_eq!(booked, ["", "a b z"]);
-}
-
-#[tokio::test]
-async fn commit_that_sends_a_message_survives_a_crash() {
-    let Some(booked) = Box::pin(crash_during("a sends b waits", None)).await else { return };
-    assert_eq!(booked, ["a sends", "a sends b waits"]);
-}
-
-#[tokio::test]
-async fn deferred_commit_survives_a_crash_once_its_duplicate_is_settled() {
-    let Some(booked) = Box::pin(crash_during("a waits", Some("a"))).await else { return };
-    assert_eq!(booked, ["a", "a waits"]);
-}
-
 #[tokio::test]
 async fn settled_messages_survive_a_crash() {
     let Some((_dir, cluster)) = dedicated::cluster("single_write") else { return };
     let (book, server) = UnflushedServer::start(&cluster).await;
-    book.run(book.config(), book.ledger.with_manual_clock(deferred()), "a sends b c").await;
+    book.run(book.config(), book.ledger.with_manual_clock(single_write()), "a sends b c").await;
     server.crash().await;
     assert_eq!(book.booked().await, "a sends b c");
-    assert!(book.writes("level").await.starts_with("off on off"));
+    assert_eq!(book.writes("level").await, "on on on on");
 }

@@ -51,7 +51,6 @@ pub async fn check<S: TransactionalStore>(store: &S) {
     cases.open_transaction_locks_only_its_keys_until_the_rollback().await;
     cases.begin_refuses_a_key_that_changed_after_the_lookup().await;
     cases.commit_begins_the_next_transaction_only_for_a_free_key().await;
-    cases.deferred_commit_is_confirmed_only_if_it_exists().await;
     cases.lookup_returns_the_latest_markers_of_other_workers().await;
 }
 
@@ -158,27 +157,6 @@ impl<S: TransactionalStore> Cases<'_, S> {
         assert!(begun.is_none());
     }
 
-    async fn deferred_commit_is_confirmed_only_if_it_exists(&self) {
-        let [deferred, lost, later] = &self.provisional(["deferred", "lost", "later"]).await;
-        let begin_after = async |claim, after| {
-            let keys = self.keys(&[claim]);
-            self.single.begin_with_outcomes(Begin { may_defer: true, after, ..begin(&keys) }).await.unwrap()
-        };
-        let tx = begin_after(deferred, None).await.unwrap();
-        let completed = [settle_request(deferred, completion("ok"), None)];
-        self.commit(tx, Finish { is_deferred: true, ..finish(&completed) }).await;
-
-        // A row that another worker wrote after the loss is no substitute.
-        let replaced = &Claim { token: Token::random(), ..deferred.clone() };
-        for missing in [lost, replaced] {
-            assert!(begin_after(later, Some(missing)).await.is_none());
-            expect_refused(self.store.settle(missing, completion("ok")).await.unwrap());
-        }
-        assert!(begin_after(lost, Some(deferred)).await.is_some());
-        let confirmed = self.store.settle(deferred, completion("ok")).await.unwrap();
-        assert_eq!(expect_applied(confirmed), Standing::Completed);
-    }
-
     async fn lookup_returns_the_latest_markers_of_other_workers(&self) {
         let marker =
             |partition, offsets: RangeInclusive<i64>| Marker { source: "topic".into(), partition, offsets };
@@ -257,9 +235,9 @@ impl<S: TransactionalStore> Cases<'_, S> {
 }
 
 const fn begin<'a>(keys: &'a [NewKey<'a>]) -> Begin<'a> {
-    Begin { keys, time_limit: RULES.lease, may_defer: false, after: None }
+    Begin { keys, time_limit: RULES.lease }
 }
 
 const fn finish(completed: &[SettleRequest]) -> Finish<'_> {
-    Finish { completed, unused: &[], is_deferred: false, next: None }
+    Finish { completed, unused: &[], next: None }
 }

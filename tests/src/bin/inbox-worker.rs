@@ -29,11 +29,11 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 /// The message's record shows which path it took: only a single write has completed it (state 4) before the handler
-/// runs, and flag 8 allows a deferred commit. Under `SERIALIZABLE`, this read also provokes serialization failures.
+/// runs. Under `SERIALIZABLE`, this read also provokes serialization failures.
 const INSERT: &str = "INSERT INTO @.ledger
-    SELECT $1, id, $2, is_interrupted, state = 4, flags & 8 <> 0
+    SELECT $1, id, $2, is_interrupted, state = 4
     FROM unnest($3::text[], $4::bytea[], $5::bool[]) message (id, key, is_interrupted)
-    LEFT JOIN LATERAL (SELECT state, flags FROM @.records WHERE key = message.key LIMIT 1) record ON true
+    LEFT JOIN LATERAL (SELECT state FROM @.records WHERE key = message.key LIMIT 1) record ON true
     RETURNING is_single_write";
 
 struct LedgerHandler {
@@ -103,7 +103,6 @@ impl LedgerHandler {
             builder.scope(Scope::new(scope.as_str())?).policy(policy.build()?).inbox_mode(match mode {
                 Mode::ClaimFirst => InboxMode::ClaimFirst,
                 Mode::SingleWrite => InboxMode::SingleWrite,
-                Mode::DeferredFsync => InboxMode::DeferredFsync,
             });
         Ok(match transactions {
             Transactions::Batch => builder.build_batch_in_tx(store, self)?,

@@ -19,13 +19,13 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_postgres::{NoTls, Row};
 
 use self::scopes::{Scope, ScopeReport, produce};
 use super::run::Settings;
 use crate::inbox_worker::{Config, Mode, connect, create_tables};
-use crate::running::{POLL_INTERVAL, Progress, WAIT_TIMEOUT};
+use crate::running::{POLL_INTERVAL, Progress};
 use einmal_services::proxy::{Direction, Flow, Proxy};
 
 const SCHEMA: &str = "einmal";
@@ -34,16 +34,12 @@ const LEASE: Duration = Duration::from_secs(12);
 /// Outcomes must be durable even if the server's default is asynchronous commit. The slow WAL writer leaves such
 /// commits in shared memory, where a crash loses them.
 const SERVER_SETTINGS: [&str; 3] = ["synchronous_commit=off", "wal_writer_delay=10s", "max_connections=300"];
-/// How many crashes may come too late to undo a deferred commit, before the run fails for lack of one.
-const MAX_MISSED_CRASHES: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Fault {
     KillWorker,
     KillServer,
-    /// The server crashes while a deferred commit is visible but not durable.
-    CrashBeforeFsync,
     /// The worker is paused with SIGSTOP, sometimes for longer than its leases.
     StopWorker,
     StopServer,
@@ -52,8 +48,7 @@ enum Fault {
 }
 
 /// These faults are injected once in this order, and then chosen at random.
-const FAULTS: [Fault; 7] = [
-    Fault::CrashBeforeFsync,
+const FAULTS: [Fault; 6] = [
     Fault::KillWorker,
     Fault::KillServer,
     Fault::Swallow,
@@ -69,8 +64,6 @@ pub struct Report {
     pub ok: bool,
     seed: u64,
     produced_per_scope: usize,
-    /// The number of crashes that undid a row which another session had already read.
-    crashes_that_undid_a_commit: usize,
     scopes: BTreeMap<&'static str, ScopeReport>,
     faults: BTreeMap<Fault, usize>,
 }
@@ -135,31 +128,6 @@ async fn until_busy(server: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Crashes the server when it shows a row whose WAL is only in memory, and returns whether that row is gone afterwards.
-async fn crash_before_fsync(server: &Cluster) -> Result<bool> {
-    let client = connect(&server.address(), SCHEMA).await?;
-    let sql =
-        "SELECT id, written_at, pg_backend_pid() FROM (TABLE ledger ORDER BY written_at DESC LIMIT 1) newest
-        WHERE may_defer AND lsn >= pg_current_wal_lsn()";
-    let statement = client.prepare(sql).await?;
-    let unwritten_row = async {
-        loop {
-            match client.query_opt(&statement, &[]).await? {
-                Some(row) => return anyhow::Ok(row),
-                None => sleep(Duration::from_millis(5)).await,
-            }
-        }
-    };
-    let row = timeout(WAIT_TIMEOUT, unwritten_row).await.context("no commit was deferred")??;
-    // Starting `pg_ctl` takes too long. When a backend is killed, the server ends all others and discards its memory.
-    kill_process(Pid::from_raw(row.get(2)).context("no backend")?, Signal::KILL)?;
-    server.kill()?;
-    server.start(&SERVER_SETTINGS)?;
-    let (id, written_at): (&str, SystemTime) = (row.get(0), row.get(1));
-    let sql = "SELECT FROM ledger WHERE id = $1 AND written_at = $2";
-    Ok(connect(&server.address(), SCHEMA).await?.query(sql, &[&id, &written_at]).await?.is_empty())
-}
-
 /// Injects faults for the configured time, lets the workers catch up, and counts the rows. Returns `None` if
 /// PostgreSQL is not installed.
 ///
@@ -189,7 +157,6 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
 
     let (deadline, mut faults, mut first) =
         (SystemClock.monotonic() + settings.time, BTreeMap::new(), FAULTS.iter());
-    let mut undone = 0;
     while let Some(&fault) =
         first.next().or_else(|| FAULTS.choose(&mut random).filter(|_| SystemClock.monotonic() < deadline))
     {
@@ -207,14 +174,6 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
         match fault {
             Fault::KillWorker => *worker = spawn(index, &mut random)?,
             Fault::KillServer => server.kill().and_then(|()| server.start(&SERVER_SETTINGS))?,
-            Fault::CrashBeforeFsync => {
-                for _ in 0..MAX_MISSED_CRASHES {
-                    undone += usize::from(crash_before_fsync(&server).await?);
-                    if undone > 0 {
-                        break;
-                    }
-                }
-            }
             Fault::StopWorker => {
                 kill_process(Pid::from_child(&worker.0), Signal::STOP)?;
                 duration.await;
@@ -247,10 +206,9 @@ pub async fn run(settings: Settings, brokers: String) -> Result<Option<Report>> 
         reports.insert(scope.name, scope.report(&client, produced).await?);
     }
     Ok(Some(Report {
-        ok: undone > 0 && reports.values().all(|report| report.ok),
+        ok: reports.values().all(|report| report.ok),
         seed: settings.seed,
         produced_per_scope: produced,
-        crashes_that_undid_a_commit: undone,
         scopes: reports,
         faults,
     }))

@@ -1,5 +1,5 @@
 //! An in-memory model of a database server that supports single writes. It has row locks, markers, savepoints,
-//! rollbacks that take time, and deferred commits that a crash loses. The simulation uses it too.
+//! and rollbacks that take time. The simulation uses it too.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
@@ -38,7 +38,7 @@ pub fn now_or_panic<T>(call: impl Future<Output = T>) -> T {
 
 /// Returns whether `call` commits a handler's transaction.
 pub fn is_commit(call: &str) -> bool {
-    ["update", "commit", "defer"].iter().any(|name| call.starts_with(name))
+    ["update", "commit"].iter().any(|name| call.starts_with(name))
 }
 
 /// Observes, delays and fails the calls of one client.
@@ -84,9 +84,6 @@ struct Tables {
     records: HashMap<DedupKey, Record>,
     /// The application's table, in commit order.
     rows: Vec<String>,
-    durable_rows: usize,
-    /// The keys whose records are visible but not durable.
-    deferred: Vec<DedupKey>,
     transactions: BTreeMap<Fence, OpenTx>,
     markers: Vec<(Token, u64, Marker)>,
     sequence: u64,
@@ -119,24 +116,16 @@ impl Database {
     /// Crashes and restarts the server.
     pub fn crash(&self) {
         let tables = &mut *self.tables();
-        tables.deferred.drain(..).for_each(|key| drop(tables.records.remove(&key)));
-        tables.rows.truncate(tables.durable_rows);
         tables.transactions.clear();
         tables.markers.clear();
     }
 
-    pub fn deferred_commits(&self) -> usize {
-        self.tables().deferred.len()
-    }
-
     pub fn durable_record(&self, key: &DedupKey) -> Option<Record> {
-        let tables = self.tables();
-        tables.records.get(key).filter(|_| !tables.deferred.contains(key)).cloned()
+        self.tables().records.get(key).cloned()
     }
 
     pub fn durable_rows(&self) -> Vec<String> {
-        let tables = self.tables();
-        tables.rows[..tables.durable_rows].to_vec()
+        self.tables().rows.clone()
     }
 
     /// Accepts a key without storing its entry. Returns `None` if its row is locked.
@@ -185,19 +174,11 @@ impl Tables {
         Fence::new(self.sequence)
     }
 
-    fn sync(&mut self) {
-        self.deferred.clear();
-        self.durable_rows = self.rows.len();
-    }
-
     fn is_locked(&self, key: &DedupKey) -> bool {
         self.transactions.values().any(|tx| tx.inserted.contains_key(key))
     }
 
     fn apply<T>(&mut self, key: &DedupKey, (change, response): (Change, T)) -> T {
-        if change != Change::Keep || self.deferred.contains(key) {
-            self.sync();
-        }
         match change {
             Change::Keep => {}
             Change::Put(record) => drop(self.records.insert(key.clone(), record)),
@@ -217,9 +198,6 @@ impl Tables {
     }
 
     fn begin(&mut self, begin: Begin<'_>) -> Option<Fence> {
-        if let Some(after) = begin.after {
-            self.records.get(&after.key)?.ended.filter(|ended| ended.token == after.token)?;
-        }
         let mut inserted = HashMap::new();
         for NewKey { claim, fingerprint } in begin.keys {
             let (key, fingerprint, &Claim { token, rules, .. }) =
@@ -306,7 +284,6 @@ impl Client {
                 tables.apply(&request.claim.key, decision);
             }
             self.publish(tables, &tx);
-            tables.sync();
             Ok(None)
         })
         .await?
@@ -339,7 +316,6 @@ impl SingleWriteStore for Client {
             let find = |request: &ClaimRequest| {
                 let Some(record) = tables.records.get(&request.key) else { return Found::Absent };
                 match state::claim(Some(record), request, now, fence).1 {
-                    _ if tables.deferred.contains(&request.key) => Found::Other,
                     outcome @ (ClaimAnswer::Completed(_) | ClaimAnswer::Failed(_)) => Found::Outcome(outcome),
                     _ => Found::Other,
                 }
@@ -359,23 +335,22 @@ impl SingleWriteStore for Client {
     }
 
     async fn commit_outcomes(&self, tx: Tx, finish: Finish<'_>) -> Result<Finished<Tx>> {
-        let name = if finish.is_deferred { "defer" } else { "commit" };
-        self.call(describe(name, finish.completed.iter().map(|request| &request.claim.key)), |tables, now| {
-            let mut inserted = tables.transactions.remove(&tx.number).ok_or_else(connection_lost)?.inserted;
-            for SettleRequest { claim, verb, .. } in finish.completed {
-                let mut record = inserted.remove(&claim.key);
-                state::settle(record.as_ref(), claim, verb, now, usize::MAX).0.apply_to(&mut record);
-                tables.records.insert(claim.key.clone(), record.unwrap());
-                tables.deferred.push(claim.key.clone());
-            }
-            finish.unused.iter().for_each(|claim| drop(inserted.remove(&claim.key).unwrap()));
-            assert!(inserted.is_empty(), "a server would commit these outcomes without their effects");
-            self.publish(tables, &tx);
-            if !finish.is_deferred {
-                tables.sync();
-            }
-            Ok(Finished::Committed(finish.next.and_then(|next| Some(self.tx(tables.begin(next)?)))))
-        })
+        self.call(
+            describe("commit", finish.completed.iter().map(|request| &request.claim.key)),
+            |tables, now| {
+                let mut inserted =
+                    tables.transactions.remove(&tx.number).ok_or_else(connection_lost)?.inserted;
+                for SettleRequest { claim, verb, .. } in finish.completed {
+                    let mut record = inserted.remove(&claim.key);
+                    state::settle(record.as_ref(), claim, verb, now, usize::MAX).0.apply_to(&mut record);
+                    tables.records.insert(claim.key.clone(), record.unwrap());
+                }
+                finish.unused.iter().for_each(|claim| drop(inserted.remove(&claim.key).unwrap()));
+                assert!(inserted.is_empty(), "a server would commit these outcomes without their effects");
+                self.publish(tables, &tx);
+                Ok(Finished::Committed(finish.next.and_then(|next| Some(self.tx(tables.begin(next)?)))))
+            },
+        )
         .await?
     }
 }

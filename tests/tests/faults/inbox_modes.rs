@@ -201,12 +201,12 @@ macro_rules! crash_loop_tests {
 
 crash_loop_tests! {
     single_write_crash_loop_ends_on_kafka: Kafka SingleWrite PerMessage ordered = false;
-    deferred_fsync_crash_loop_ends_on_kafka: Kafka DeferredFsync PerMessage ordered = true;
+    ordered_crash_loop_ends_on_kafka: Kafka SingleWrite PerMessage ordered = true;
     shared_transaction_crash_loop_ends_on_kafka: Kafka SingleWrite Shared ordered = true;
     batch_crash_loop_ends_on_kafka: Kafka SingleWrite Batch ordered = true;
     single_write_crash_loop_ends_on_rabbitmq: Quorum SingleWrite PerMessage ordered = false;
-    deferred_fsync_crash_loop_ends_on_rabbitmq: Classic DeferredFsync PerMessage ordered = true;
-    batch_crash_loop_ends_on_rabbitmq: Classic DeferredFsync Batch ordered = false;
+    ordered_crash_loop_ends_on_rabbitmq: Classic SingleWrite PerMessage ordered = true;
+    batch_crash_loop_ends_on_rabbitmq: Classic SingleWrite Batch ordered = false;
     crash_loop_ends_when_republishing_clears_the_redelivered_flag: LowLimit SingleWrite PerMessage ordered = false;
 }
 

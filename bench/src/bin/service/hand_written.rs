@@ -17,8 +17,6 @@ use crate::{BOOK, BOOK_MANY, CALL_TIME};
 pub(crate) const INSERT_ID: &str = "INSERT INTO public.seen VALUES ($1) ON CONFLICT DO NOTHING";
 pub(crate) const INSERT_IDS: &str =
     "INSERT INTO public.seen SELECT unnest($1::text[]) ON CONFLICT DO NOTHING RETURNING id";
-/// Waits for the disk. Locking a row writes WAL, without which a commit would not wait.
-const FLUSH: &str = "SELECT FROM public.seen WHERE id = $1 FOR UPDATE";
 
 pub(crate) async fn run(run: &Run, subject: Subject) -> Result<Usage> {
     consumer::run(run, subject, async || HandWritten::connect(&run.database, subject.work).await).await
@@ -29,7 +27,6 @@ struct HandWritten {
     work: Work,
     insert_id: Statement,
     insert_ids: Statement,
-    flush: Statement,
     book: Statement,
     book_many: Statement,
 }
@@ -38,7 +35,7 @@ impl Lane for HandWritten {
     async fn process(&self, messages: &[OwnedMessage]) -> Result<()> {
         let payments = messages.iter().map(parse).collect::<Result<Vec<_>>>()?;
         match self.work {
-            Work::Waiting | Work::Single | Work::Deferred => self.commit_each(&payments).await,
+            Work::Waiting | Work::Single => self.commit_each(&payments).await,
             Work::Shared | Work::Batch => self.commit_together(&payments).await,
             work => bail!("this loop does not support {work:?}"),
         }
@@ -51,7 +48,6 @@ impl HandWritten {
         Ok(Self {
             insert_id: client.prepare(INSERT_ID).await?,
             insert_ids: client.prepare(INSERT_IDS).await?,
-            flush: client.prepare(FLUSH).await?,
             book: client.prepare(BOOK).await?,
             book_many: client.prepare(BOOK_MANY).await?,
             client,
@@ -60,10 +56,9 @@ impl HandWritten {
     }
 
     async fn commit_each(&self, payments: &[Payment]) -> Result<()> {
-        let (client, defers) = (&self.client, self.work == Work::Deferred);
-        let begin = if defers { "BEGIN; SET LOCAL synchronous_commit = off" } else { "BEGIN" };
+        let client = &self.client;
         for Payment { id, cents, .. } in payments {
-            client.batch_execute(begin).await?;
+            client.batch_execute("BEGIN").await?;
             if client.execute(&self.insert_id, &[&id]).await? == 1 {
                 if self.work == Work::Waiting {
                     tokio::time::sleep(CALL_TIME).await;
@@ -71,9 +66,6 @@ impl HandWritten {
                 client.execute(&self.book, &[id, cents]).await?;
             }
             client.batch_execute("COMMIT").await?;
-        }
-        if defers && let Some(last) = payments.last() {
-            client.execute(&self.flush, &[&last.id]).await?;
         }
         Ok(())
     }

@@ -30,7 +30,6 @@ pub(crate) enum Work {
     /// It waits, as for a call to another service, and then does the same as `Single`.
     Waiting,
     Single,
-    Deferred,
     Shared,
     /// The same as `Shared`, behind a router with five routes that skips half of the messages.
     Routed,
@@ -173,7 +172,6 @@ pub(crate) fn rows(name: &str) -> Vec<[String; 2]> {
         "modes" => ["single", "shared", "batch"]
             .into_iter()
             .flat_map(|work| [inbox("claim-first", work), inbox("postgres", work)])
-            .chain([inbox("postgres", "deferred")])
             .collect(),
         _ => vec![name.split_once(':').map_or_else(|| row(name, name), |(own, other)| row(own, other))],
     }

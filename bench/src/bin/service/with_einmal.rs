@@ -128,12 +128,12 @@ pub(crate) async fn run(run: &Run, subject: Subject) -> Result<Usage> {
         (Sled, Work::Ledger) => serve!(store::sled(&run.dir).await?, ledger),
         (Fjall, Work::Nothing) => serve!(store::fjall(&run.dir).await?, nothing),
         (Postgres | ClaimFirst, Work::Waiting) => serve!(postgres().await?, wait_and_book),
-        (Postgres | ClaimFirst, Work::Single | Work::Deferred | Work::Shared) => {
+        (Postgres | ClaimFirst, Work::Single | Work::Shared) => {
             serve!(postgres().await?, book)
         }
         (Postgres | ClaimFirst, Work::Batch) => serve!(postgres().await?, book_many),
         (Sqlx, Work::Waiting) => serve!(inbox().await?, sqlx_wait_and_book),
-        (Sqlx, Work::Single | Work::Deferred | Work::Shared | Work::Retries) => {
+        (Sqlx, Work::Single | Work::Shared | Work::Retries) => {
             serve!(inbox().await?, sqlx_book)
         }
         (Sqlx, Work::Routed) => {
@@ -207,7 +207,6 @@ fn configure<K: Source>(
 ) -> Result<Consumer<K>> {
     let consumer = consumer.id_at("/id");
     let consumer = match work {
-        Work::Deferred => consumer.inbox_mode(InboxMode::DeferredFsync),
         Work::Shared | Work::Routed => consumer.policy(Policy::builder().shared_tx(work.size()).build()?),
         Work::Retries => consumer.durable_retries(DurableRetries::default()),
         _ => consumer,

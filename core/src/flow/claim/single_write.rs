@@ -5,14 +5,8 @@
 //! running when another worker crashed. With an ordinary claim, its next crash is counted. New messages get one too
 //! if their batch would otherwise be [split](would_alternate).
 //!
-//! Invariants:
-//!
-//! - A deferred commit is settled only once it is confirmed as durable.
-//!   Tested by `deferred_commits_and_their_duplicates_are_settled_only_after_one_confirmation`.
-//! - A lane commits nothing ahead of a deferred commit that was lost.
-//!   Tested by `deferred_commits_that_a_crash_loses_run_again_in_order`.
-//! - In a single-write inbox, only a message's first crash leaves no record, also if the message is republished.
-//!   Tested by `crash_loop_ends_when_republishing_clears_the_redelivered_flag`.
+//! Invariant: In a single-write inbox, only a message's first crash leaves no record, also if it is republished.
+//! Tested by `crash_loop_ends_when_republishing_clears_the_redelivered_flag`.
 
 mod markers;
 pub(in crate::flow) mod promote;
@@ -23,7 +17,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use self::markers::OpenSeries;
 use super::Subject;
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Counters, Stage, Token};
-use crate::error::InvalidSetting;
 use crate::flow::store_client::Responses;
 use crate::flow::{Flow, Message, Order};
 use crate::handler::{Effects, LookupStore, Provisional, Run, Series};
@@ -72,22 +65,12 @@ pub enum InboxMode {
     /// have run. The metric `einmal_single_writes_total` shows how many messages took a single write.
     #[default]
     SingleWrite,
-    /// Like `SingleWrite`, but a lane commits consecutive messages without waiting for the disk, and waits once before
-    /// it settles them. Batches, unordered messages and handlers that send messages still wait at each commit.
-    ///
-    /// Other readers can briefly see rows that a crash of the server would undo.
-    ///
-    /// This mode helps most where a commit takes a millisecond or more, as on cloud disks. It is refused at startup
-    /// unless the store is PostgreSQL and the handler runs entirely in its transaction, without `recover` or
-    /// `OnUnknown::Park`.
-    DeferredFsync,
 }
 
 /// The state of a flow whose messages can get provisional claims.
 #[derive(Debug)]
 pub(crate) struct SingleWrite {
     store: Arc<dyn LookupStore>,
-    defers: bool,
     /// Whether each message has a transaction of its own.
     runs_singly: bool,
     /// Whether a commit may begin the next message's transaction, which a batch could not use.
@@ -141,24 +124,11 @@ fn would_alternate<T>(needs: &[(Need, T)]) -> bool {
 
 impl SingleWrite {
     /// Returns `None` if all of the flow's messages need ordinary claims.
-    pub(crate) fn new(
-        flow: &Flow,
-        mode: InboxMode,
-        handler: &dyn Run,
-    ) -> Result<Option<Self>, InvalidSetting> {
-        let defers = mode == InboxMode::DeferredFsync;
+    pub(crate) fn new(flow: &Flow, mode: InboxMode, handler: &dyn Run) -> Option<Self> {
         let store = handler.lookup_store().filter(|_| mode != InboxMode::ClaimFirst && !flow.recovers());
-        if defers && store.is_none() {
-            return Err(InvalidSetting::new(
-                "inbox_mode",
-                "is `DeferredFsync`, which needs a PostgreSQL store and a handler that runs entirely in its \
-                 transaction, without `recover` or `OnUnknown::Park`",
-            ));
-        }
         let runs_singly = handler.batch(&flow.policy).is_none();
-        Ok(store.map(|store| Self {
+        store.map(|store| Self {
             store,
-            defers: defers && runs_singly,
             runs_singly,
             begins_ahead: runs_singly && handler.begins_immediately(),
             worker: Token::random(),
@@ -166,11 +136,7 @@ impl SingleWrite {
             suspended_messages: AtomicUsize::new(0),
             batches_with_savepoints: AtomicUsize::new(0),
             commits: Metric::new(names::SINGLE_WRITES, &flow.client.scope_label),
-        }))
-    }
-
-    pub(crate) const fn defers(&self) -> bool {
-        self.defers
+        })
     }
 
     /// Gives the next messages ordinary claims.
@@ -205,8 +171,7 @@ impl SingleWrite {
         kinds: &mut Vec<ClaimKind>,
     ) -> Responses<ClaimAnswer> {
         let positions = subjects.iter().filter_map(|subject| Some(traceable(subject)?.delivery.position()));
-        let series =
-            Arc::new(Series::new(markers::covering(positions), self.defers && order == Order::Strict));
+        let series = Arc::new(Series { markers: markers::covering(positions) });
         let (sequence, markers) = self.open.register(&series);
         let scope = &flow.identifier.scope;
         let worker = self.worker;
@@ -244,10 +209,9 @@ impl SingleWrite {
                 Need::Nothing(outcome) => Some(outcome),
                 Need::AnyClaim if allows_provisional => {
                     let fingerprint = request.fingerprint;
-                    let series = Arc::clone(&series);
                     *kind = ClaimKind::Provisional(Provisional {
                         fingerprint,
-                        series,
+                        _series: Arc::clone(&series),
                         has_run: false.into(),
                         begun: None.into(),
                     });

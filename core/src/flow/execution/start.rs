@@ -111,7 +111,7 @@ impl<'a> StartGate<'a> {
     /// Returns whether the commit that frees a slot may begin this run's transaction. Nothing must be left to wait for.
     fn may_begin_ahead(&self) -> bool {
         self.flow.tx.single_write.as_ref().is_some_and(|state| state.begins_ahead)
-            && self.lease.held.series().is_some_and(|series| series.last_deferred().is_none())
+            && self.lease.is_provisional()
             && self.flow.control.as_ref().is_none_or(|control| control.rate_interval().is_none())
     }
 

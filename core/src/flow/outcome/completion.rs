@@ -26,8 +26,6 @@ pub(crate) struct Completion {
     /// The outbox messages of the run; never an empty list.
     outbox_entries: Option<Arc<[Entry]>>,
     context: Option<Context>,
-    /// Whether the commit does not wait for the disk, so that the writer has to confirm it.
-    is_deferred: bool,
 }
 
 impl Completion {
@@ -48,18 +46,9 @@ impl Completion {
             lease,
             result,
             tx: effect.commit,
-            is_deferred: false,
             outbox_entries,
             context: context.take_if(Context::may_have_completion_tasks),
         }
-    }
-
-    /// Defers the commit if that is possible and the caller `is_willing`, and returns whether it did. A transaction that
-    /// sends messages is never deferred, because a relay could publish what a crash then undoes.
-    pub(in crate::flow) fn try_defer(&mut self, is_willing: impl FnOnce() -> bool) -> bool {
-        let may_defer = self.lease.held.series().is_some_and(|series| series.may_defer);
-        self.is_deferred = may_defer && self.is_in_tx() && !self.has_outbox_entries() && is_willing();
-        self.is_deferred
     }
 
     pub(crate) const fn is_in_tx(&self) -> bool {
@@ -160,7 +149,6 @@ impl Completion {
             queue_changes: self.queue_changes().into_iter().collect(),
             unused: &[],
             next,
-            is_deferred: self.is_deferred,
         };
         match commit(flow, tx, contents).await {
             // Someone else holds the claim by now, and nothing was written. Run again without a claim.

@@ -40,7 +40,6 @@ pub(in crate::flow) struct Contents<'a> {
     pub(in crate::flow) unused: &'a [&'a Claim],
     /// The next message of the lane. The commit may announce its start or begin its transaction, to save a round trip.
     pub(in crate::flow) next: Option<&'a mut Lease>,
-    pub(in crate::flow) is_deferred: bool,
 }
 
 /// Returns the error if the database refused the handler's writes, for example because of a deferred constraint.
@@ -75,7 +74,7 @@ async fn send(
     mut slot: Option<TxSlot>,
     contents: Contents<'_>,
 ) -> Result<CommitResult, Unsettled> {
-    let Contents { first, mut completed, queue_changes, unused, next, is_deferred } = contents;
+    let Contents { first, mut completed, queue_changes, unused, next } = contents;
     attach(flow, &mut *tx, queue_changes, first.is_provisional().then(|| first.claim())).await?;
     let has_claim = first.is_enforced() || first.remaining().is_some();
     // The next handler counts as started, or holds a lock, so it must not have to wait for a permit.
@@ -91,15 +90,14 @@ async fn send(
         .and_then(|slot| slot.choose_successor()?.downcast::<HeldClaim>().ok());
     let following = ahead.map(|next| &*next.held).or(successor.as_deref());
     let call = async {
-        let is_committed = match (first.held.series(), &*completed) {
+        let is_committed = match (first.is_provisional(), &*completed) {
             _ if !has_claim => tx.commit_alone().await?,
-            (Some(_), completed) => {
+            (true, completed) => {
                 let key = following.map(HeldClaim::new_key);
-                let may_defer = following.and_then(HeldClaim::series).is_some_and(|series| series.may_defer);
                 let keys = key.as_slice();
                 let time_limit = flow.policy.time_limit();
-                let next = key.is_some().then_some(Begin { keys, time_limit, may_defer, after: None });
-                match tx.commit_outcomes(Finish { completed, unused, is_deferred, next }).await? {
+                let next = key.is_some().then_some(Begin { keys, time_limit });
+                match tx.commit_outcomes(Finish { completed, unused, next }).await? {
                     Finished::Committed(next_tx) => {
                         flow.tx
                             .single_write
@@ -112,7 +110,7 @@ async fn send(
                 }
             }
             // Every store has this call, and only this one says why an outcome was refused.
-            (None, [SettleRequest { claim, verb: Transition::Complete { result }, .. }])
+            (false, [SettleRequest { claim, verb: Transition::Complete { result }, .. }])
                 if ahead.is_none() && unused.is_empty() =>
             {
                 match tx.commit(claim, result.clone()).await? {
@@ -121,7 +119,7 @@ async fn send(
                     TxAnswer::Conflict => false,
                 }
             }
-            (None, _) => {
+            (false, _) => {
                 let requests = match ahead.map(|next| next.request(Transition::Started, None)) {
                     Some(start) => completed.iter().cloned().chain([start]).collect(),
                     None => std::mem::take(&mut completed).into_owned(),
@@ -146,9 +144,6 @@ async fn send(
             ended_tx::check_failed_commit(flow, &completed, &error);
         }
         Err(error) => return Err(Unsettled::OutcomeUnknown(Some(error))),
-    }
-    if let Some(series) = first.held.series() {
-        *series.last_deferred() = is_deferred.then(|| first.claim().clone());
     }
     drop(following.and_then(|held| held.replace_begun(begun)));
     if let Some((next, permit)) = next {

@@ -131,10 +131,6 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
         &self.entries
     }
 
-    pub(crate) const fn has_call_in_flight(&self) -> bool {
-        self.call.is_some()
-    }
-
     pub(crate) fn take_entries(&mut self) -> VecDeque<E> {
         self.call = None;
         std::mem::take(&mut self.entries)
@@ -189,13 +185,7 @@ impl<'a, E: WriterEntry> Writer<'a, E> {
                 _ if is_strict && earlier_failed => Some(Err(Unsettled::Refused(Refusal::Behind))),
                 _ if is_strict && earlier_waits => None,
                 Some(Ok(SettleAnswer::Applied(standing))) => Some(Ok(standing)),
-                Some(Ok(SettleAnswer::Refused(refusal))) => {
-                    if entry.lease().is_provisional() {
-                        let (key, position, _) = entry.lease().log_fields();
-                        tracing::warn!(%key, position, "a deferred commit was lost, as in a server crash, so its lane runs again from here");
-                    }
-                    Some(Err(flow.client.count_refusal(refusal)))
-                }
+                Some(Ok(SettleAnswer::Refused(refusal))) => Some(Err(flow.client.count_refusal(refusal))),
                 Some(Err(error)) if !entry.wait_limit().retries(&error) => {
                     Some(Err(unknown_result(&entry, Some(error))))
                 }
@@ -249,8 +239,6 @@ fn send<'a, 'e, E: WriterEntry + 'e>(
     let has_queue_changes = entries.clone().any(|entry| entry.queue_changes().is_some());
     let queue_changes =
         if has_queue_changes { entries.clone().map(E::queue_changes).collect() } else { Vec::new() };
-    // Each deferred commit of a lane has seen the previous one, so if the last is durable, all of them are.
-    let are_deferred = order == Order::Strict && entries.clone().all(|entry| entry.lease().is_provisional());
     let requests: Vec<_> =
         entries.map(|entry| entry.lease().request(entry.write(), group(entry.lease()))).collect();
     Box::pin(async move {
@@ -259,12 +247,6 @@ fn send<'a, 'e, E: WriterEntry + 'e>(
         }
         let began = flow.clock.monotonic();
         let limit = flow.client.call_timeout();
-        if let (true, [_, .., last]) = (are_deferred, requests.as_slice())
-            && let Some(response @ (Ok(SettleAnswer::Applied(_)) | Err(_))) =
-                flow.client.write(vec![last.clone()], limit).await.pop()
-        {
-            return (vec![response; requests.len()], false);
-        }
         (
             flow.client.write_with(requests, queue_changes, limit).await,
             flow.clock.monotonic() >= began + limit,

@@ -120,8 +120,8 @@ impl<'a> AttemptTimer<'a> {
         let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
         let deadline = self.limit.max(claim.rules.lease);
         let begin = async {
-            if let Some(series) = contexts.first().and_then(|first| first.held().series()) {
-                return provisional::begin(store, series, contexts, self.limit).await;
+            if contexts.first().is_some_and(|first| first.held().provisional.is_some()) {
+                return provisional::begin(store, contexts, self.limit).await;
             }
             let others: Vec<_> = contexts.iter().skip(1).map(Context::claim).collect();
             store.begin_for_many(claim, &others, self.limit).await

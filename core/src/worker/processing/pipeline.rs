@@ -99,11 +99,6 @@ impl<'a> Pipeline<'a> {
         self.writer.entries().len()
     }
 
-    /// Returns whether outcomes are waiting and no call is in flight.
-    pub(in crate::worker) fn is_accumulating(&self) -> bool {
-        self.len() > 0 && !self.writer.has_call_in_flight()
-    }
-
     pub(in crate::worker) fn contains_key(&self, key: &DedupKey) -> bool {
         self.writer.entries().iter().any(|pending| pending.lease().claim().key == *key)
     }

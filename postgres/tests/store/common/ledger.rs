@@ -117,8 +117,7 @@ pub(crate) async fn run_worker(idempotent: &Idempotent<impl DedupStore, impl Run
     assert!(controller.wait_all().await.iter().all(|settlement| *settlement == Settlement::Settled));
 }
 
-pub(crate) const MODES: [InboxMode; 3] =
-    [InboxMode::ClaimFirst, InboxMode::SingleWrite, InboxMode::DeferredFsync];
+pub(crate) const MODES: [InboxMode; 2] = [InboxMode::ClaimFirst, InboxMode::SingleWrite];
 
 /// How messages are grouped into transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

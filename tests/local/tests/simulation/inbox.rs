@@ -33,14 +33,9 @@ impl Inbox {
     /// This many consecutive seeds cover every mode with every style.
     pub(crate) const VARIANTS: u64 = 12;
 
-    /// Returns whether commits are deferred, provided that lanes claim several messages together.
-    pub(crate) fn can_defer(self) -> bool {
-        self.mode == InboxMode::DeferredFsync && self.style == Style::Single
-    }
-
     pub(crate) const fn from_seed(seed: u64) -> Self {
-        let modes = [InboxMode::ClaimFirst, InboxMode::SingleWrite, InboxMode::DeferredFsync];
-        // Only single messages are deferred, so they get more seeds.
+        // The defaults get more seeds.
+        let modes = [InboxMode::ClaimFirst, InboxMode::SingleWrite, InboxMode::SingleWrite];
         let styles = [Style::Single, Style::Shared, Style::Single, Style::Batch];
         Self {
             mode: modes[(seed % 3) as usize],
@@ -50,7 +45,7 @@ impl Inbox {
     }
 }
 
-/// Most runs are short, because a slow one suspends provisional claims and ends a series of deferred commits.
+/// Most runs are short, because a slow one suspends provisional claims.
 pub(crate) fn run_time(world: &World, is_slow: bool) -> Duration {
     world.millis(match is_slow {
         true if world.chance(2) => 1000..25_000,
@@ -71,9 +66,8 @@ impl App {
     async fn transmit(&self, is_write: bool) -> Result<(), StoreError> {
         let Self { world, process } = self;
         sleep(world.millis(0..5)).await;
-        let deferred = world.database.deferred_commits();
-        if world.now() < FAULT_PHASE && world.pick(0..1000) < if deferred > 0 { 60 } else { 2 } {
-            world.log(format_args!("the database crashes and loses {deferred} deferred commits"));
+        if world.now() < FAULT_PHASE && world.pick(0..1000) < 2 {
+            world.log(format_args!("the database crashes"));
             world.database.crash();
         }
         if process.has_lossy_network() && world.chance(2) {

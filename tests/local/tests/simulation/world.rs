@@ -64,7 +64,7 @@ impl Scenario {
         self.orders_by_key && self.retries.is_some()
     }
 
-    /// Returns whether the handler of `id` sends a message. In an inbox most don't, so that they can be deferred.
+    /// Returns whether the handler of `id` sends a message. In an inbox most don't, as in most programs.
     pub(crate) const fn sends(&self, id: usize) -> bool {
         self.has_outbox && (self.inbox.is_none() || id.is_multiple_of(4))
     }
@@ -111,17 +111,15 @@ impl World {
     pub(crate) fn with_variant(seed: u64, inbox: Option<Inbox>, retries: Option<Ending>) -> Arc<Self> {
         let mut random = StdRng::seed_from_u64(seed);
         let mut one_of = |values: &[usize]| values[random.random_range(0..values.len())];
-        let defers = inbox.is_some_and(Inbox::can_defer);
         let mut scenario = Scenario {
             processes: one_of(if inbox.is_some() { &[2, 2, 3] } else { &[1, 2, 2, 3] }),
-            lanes: [Lanes::Partition, Lanes::Key, Lanes::None]
-                [one_of(if defers { &[0, 0, 1] } else { &[0, 1, 2] })],
+            lanes: [Lanes::Partition, Lanes::Key, Lanes::None][one_of(&[0, 1, 2])],
             limits: Limits {
                 deliveries: one_of(&[8, 1024]),
                 handlers: one_of(&[2, 64]),
                 ..Limits::default()
             },
-            pipeline: one_of(if defers { &[4, 64] } else { &[1, 4, 64] }),
+            pipeline: one_of(&[1, 4, 64]),
             lease: SECOND * one_of(&[10, 30, 30]) as u32,
             has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,

@@ -1,7 +1,6 @@
 //! An inbox that runs new messages under provisional claims, and everything else under ordinary claims.
 
 mod by_key;
-mod deferred;
 mod fixture;
 mod refused_commits;
 mod start;
@@ -232,7 +231,7 @@ async fn slow_run_completes_and_suspends_provisional_claims_for_a_while() {
 }
 
 #[tokio::test]
-async fn recover_and_park_need_ordinary_claims_and_refuse_deferred_fsync() {
+async fn recover_and_park_need_ordinary_claims() {
     let server = server();
     let recovers = || server.settings().recover(|_| async { Ok(Recovered::NotDone) });
     let parks = || server.settings().policy(policy().on_unknown(OnUnknown::Park).build().unwrap());
@@ -242,11 +241,6 @@ async fn recover_and_park_need_ordinary_claims_and_refuse_deferred_fsync() {
         let (mut process, probe) = server.start_with(Style::Single, Lanes::Partition, settings);
         process.consume(id).await;
         assert_eq!(probe.calls.lines()[0], format!("claim {id}"));
-    }
-    for settings in [recovers(), parks()] {
-        let (store, probe) = server.connect();
-        let refused = Idempotent::in_tx(store, probe, settings.inbox_mode(InboxMode::DeferredFsync));
-        assert!(refused.err().unwrap().to_string().contains("inbox_mode"));
     }
 }
 

@@ -12,7 +12,7 @@ use tokio_postgres::{Client, Row};
 
 use crate::chaos::kafka::PARTITIONS;
 use crate::chaos::producer::Producer;
-use crate::inbox_worker::Mode::{self, ClaimFirst, DeferredFsync, SingleWrite};
+use crate::inbox_worker::Mode::{self, ClaimFirst, SingleWrite};
 use crate::inbox_worker::Transactions::{self, Batch, PerMessage, Shared};
 use crate::inbox_worker::{Consumer, Source};
 use crate::kafka::{Topic, WAIT_TIMEOUT, send};
@@ -21,18 +21,17 @@ use crate::log_broker::id_of;
 /// The index of the worker that has its own topic, with duplicates of the first partitions.
 const RIVAL: usize = 2;
 const RIVAL_PARTITIONS: usize = 2;
-/// Messages arrive in bursts of this size, because batches and deferred commits need a backlog in their lane.
+/// Messages arrive in bursts of this size, because batches need a backlog in their lane.
 const BURST: usize = 10 * PARTITIONS;
 
 /// Each scope's name, mode, kind of transaction (random if `None`), and whether it is `SERIALIZABLE`.
-const SCOPES: [(&str, Mode, Option<Transactions>, bool); 7] = [
+const SCOPES: [(&str, Mode, Option<Transactions>, bool); 6] = [
     ("claim-first", ClaimFirst, None, false),
     ("single-write", SingleWrite, Some(PerMessage), false),
     ("single-write-shared", SingleWrite, Some(Shared), false),
     ("single-write-batch", SingleWrite, Some(Batch), false),
     ("serializable-claim-first", ClaimFirst, None, true),
     ("serializable-single-write", SingleWrite, None, true),
-    ("deferred-fsync", DeferredFsync, Some(PerMessage), false),
 ];
 
 pub(super) struct Scope {
@@ -53,7 +52,6 @@ pub(super) struct ScopeReport {
     lost: usize,
     doubled: usize,
     single_writes: usize,
-    deferrable: usize,
     serializable: usize,
     interrupted: usize,
 }
@@ -87,22 +85,21 @@ impl Scope {
                 1 => Shared,
                 _ => Batch,
             }),
-            is_ordered: mode == DeferredFsync || random.random(),
+            is_ordered: random.random(),
             is_serializable: self.is_serializable,
         }
     }
 
     /// Compares the ledger with the `produced` messages.
     pub(super) async fn report(&self, client: &Client, produced: usize) -> Result<ScopeReport> {
-        let sql = "SELECT id, is_single_write, may_defer, isolation = 'serializable', is_interrupted
+        let sql = "SELECT id, is_single_write, isolation = 'serializable', is_interrupted
             FROM ledger WHERE scope = $1";
         let rows = client.query(sql, &[&self.name]).await?;
         let found: HashSet<String> = rows.iter().map(|row| row.get(0)).collect();
         let ids: HashSet<_> = (0..produced).map(id_of).collect();
         let count = |column: usize| rows.iter().filter(|row: &&Row| row.get(column)).count();
-        let [single_writes, deferrable, serializable, interrupted] = [1, 2, 3, 4].map(count);
+        let [single_writes, serializable, interrupted] = [1, 2, 3].map(count);
         let has_used_its_mode = (single_writes > 0) == (self.mode != ClaimFirst)
-            && (deferrable > 0) == (self.mode == DeferredFsync)
             && serializable == if self.is_serializable { rows.len() } else { 0 };
         Ok(ScopeReport {
             ok: found == ids && rows.len() == ids.len() && has_used_its_mode,
@@ -110,30 +107,23 @@ impl Scope {
             lost: ids.difference(&found).count(),
             doubled: rows.len() - found.len(),
             single_writes,
-            deferrable,
             serializable,
             interrupted,
         })
     }
 }
 
-/// Sends the same messages to every scope, `per_second` in total. The bursts of `DeferredFsync` come between those
-/// of the other scopes, whose synchronous commits would flush its commits too.
+/// Sends the same messages to every scope, `per_second` in total.
 pub(super) fn produce(scopes: &[Scope], brokers: &str, per_second: usize) -> Result<Producer> {
     let mut client = rdkafka::ClientConfig::new();
     client.set("bootstrap.servers", brokers).set("enable.idempotence", "true").set("message.timeout.ms", "0");
     let producer: ThreadedProducer<DefaultProducerContext> = client.create()?;
-    let topics: Vec<_> = scopes
-        .iter()
-        .map(|scope| (scope.mode, scope.topic.name.clone(), scope.rival_topic.name.clone()))
-        .collect();
+    let topics: Vec<_> =
+        scopes.iter().map(|scope| (scope.topic.name.clone(), scope.rival_topic.name.clone())).collect();
     let period = Duration::from_millis((1_000 * BURST * scopes.len() / per_second.max(1)).try_into()?);
     Ok(Producer::start(move |pace| {
-        while let Some(numbers) = pace.burst(BURST, period / 4) {
-            for (mode, topic, rival_topic) in &topics {
-                if *mode == DeferredFsync {
-                    std::thread::sleep(period * 3 / 4);
-                }
+        while let Some(numbers) = pace.burst(BURST, period) {
+            for (topic, rival_topic) in &topics {
                 for number in numbers.clone() {
                     let partition = number % PARTITIONS;
                     send(&producer, topic, partition.try_into()?, number, "")?;

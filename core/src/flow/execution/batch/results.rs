@@ -92,14 +92,7 @@ async fn commit(flow: &Flow, batch: &mut [&mut BatchMember<'_>], tx: Box<dyn Com
         completions.iter().filter_map(|(completion, _)| completion.queue_changes()).collect();
     let Some((Completion { lease: first, .. }, _)) = completions.first_mut() else { return Ok(()) };
     let unused: Vec<_> = unused.iter().map(|held| &held.claim).collect();
-    let contents = Contents {
-        first,
-        completed: requests.into(),
-        queue_changes,
-        unused: &unused,
-        next: None,
-        is_deferred: false,
-    };
+    let contents = Contents { first, completed: requests.into(), queue_changes, unused: &unused, next: None };
     let committed = commit::commit(flow, tx, contents).await;
     let is_refused = committed.as_ref().is_err_and(|unsettled| commit::refusal(unsettled).is_some());
     for (mut completion, member) in completions {

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use super::failure_streak::FailureStreak;
 use crate::claim::Failing;
@@ -12,9 +11,6 @@ use crate::message::delivery::Position;
 use crate::mode::Mode;
 use crate::worker::Shared;
 use crate::worker::processing::pipeline::Pipeline;
-
-/// How long a handler may run before the deferred commits ahead of it are confirmed without it.
-const CONFIRM_AFTER: Duration = Duration::from_millis(100);
 
 /// Connects the flow of the head, which is at `position`, to the rest of its lane.
 pub(super) struct LaneCaller<'a, 'b> {
@@ -30,14 +26,7 @@ pub(super) struct LaneCaller<'a, 'b> {
 
 impl Caller for LaneCaller<'_, '_> {
     async fn cancelled(&mut self) {
-        if self.shared.flow.defers_commits() && self.pipeline.is_accumulating() {
-            self.shared.flow.clock.sleep(CONFIRM_AFTER).await;
-        }
         self.pipeline.write_until_failure().await;
-    }
-
-    fn confirms_later(&mut self) -> bool {
-        !self.pipeline.has_failed_write() && (self.pipeline.len() > 0 || self.next_lease().is_some())
     }
 
     fn next_lease(&mut self) -> Option<&mut Lease> {

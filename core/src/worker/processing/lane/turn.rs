@@ -298,9 +298,6 @@ impl Lane<'_> {
         }
         let unused_leases = claims.flatten().collect();
         self.pipeline.write_during(Lease::release_all(unused_leases)).await;
-        if flow.defers_commits() {
-            self.pipeline.drain_to(0).await;
-        }
         match wait_reason {
             Some(reason) => Err(HeadWaits(reason)),
             None => Ok(()),

@@ -12,7 +12,7 @@ use super::fixture::{Probe, Server, Style, variants};
 use crate::common::controlled::*;
 use crate::common::*;
 
-const MODES: [InboxMode; 3] = [InboxMode::ClaimFirst, InboxMode::SingleWrite, InboxMode::DeferredFsync];
+const MODES: [InboxMode; 2] = [InboxMode::ClaimFirst, InboxMode::SingleWrite];
 
 /// Starts a worker whose commits are refused.
 fn start_refused(
