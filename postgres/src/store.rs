@@ -92,6 +92,9 @@ use crate::{access, begin, list, pooler, schema};
 ///
 /// # Durability and switchovers
 ///
+/// A 0.1.10 worker with deferred commits makes an outcome visible before it is durable. A worker that finds duplicates
+/// of such outcomes therefore waits for one disk sync per call.
+///
 /// Neon runs with `fsync = off` and makes commits durable in its storage layer, so Einmal doesn't report that setting
 /// there. Each restart empties the unlogged tables, which loses no outcome or job.
 ///

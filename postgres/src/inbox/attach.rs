@@ -23,11 +23,7 @@ impl<P: TxPool> Inbox<P> {
         let store = &self.store.inner;
         let arguments = AttachArguments::new(all_changes.iter().map(|changes| (1, changes)));
         let params = arguments.text_params();
-        if self
-            .execute_queue_statement(tx, &self.store.inner.queue.attach.text_params_if_open, &params)
-            .await?
-            > 0
-        {
+        if self.execute_queue_statement(tx, &store.queue.attach.text_params_if_open, &params).await? > 0 {
             return Ok(());
         }
         if let Some(claim) = inserted

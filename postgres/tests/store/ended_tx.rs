@@ -189,10 +189,8 @@ async fn failure_after_a_commit_is_logged_with_its_id<D: Driver>() {
 async fn rolled_back_writes_after_a_commit_are_logged_with_their_id<D: Driver>() {
     let Some(rig) = rig::<D>().await else { return };
     let errors = |id: &str| rig.logs.count(&["ERROR", "was rolled back", &format!("{id:?}")]);
-    for (n, mode, lanes) in
-        [(1, InboxMode::SingleWrite, Lanes::None), (2, InboxMode::SingleWrite, Lanes::Partition)]
-    {
-        let booked = rig.run(1, mode, lanes, &format!("a{n} restarts{n} x{n}")).await;
+    for (n, lanes) in [(1, Lanes::None), (2, Lanes::Partition)] {
+        let booked = rig.run(1, InboxMode::SingleWrite, lanes, &format!("a{n} restarts{n} x{n}")).await;
         assert_eq!(booked, format!("a{n}/1 restarts{n}/1 x{n}/1"));
         assert_eq!(errors(&format!("restarts{n}")), 1, "{}", rig.logs.text());
         assert_eq!(rig.logs.count(&["ERROR"]), n, "{}", rig.logs.text());

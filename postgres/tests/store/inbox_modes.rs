@@ -1,10 +1,9 @@
-//! Tests for the inbox modes that write each record once, with every client and every style of handler.
+//! Tests for the inbox mode that writes each record once, with every client and every style of handler.
 
 use std::time::Duration;
 
 use einmal::claim::{Claim, ClaimRequest, Counters, Phase, SettleRequest, Stage, Transition};
 use einmal::store::single_write::{Begin, Finish, Finished, Lookup, NewKey};
-use einmal::worker::Lanes;
 use einmal::{DedupStore, InboxMode, StoreError, TransactionalStore};
 use einmal_services::wait::until_async;
 use einmal_test_support::logs::Logs;
@@ -17,7 +16,7 @@ use crate::queue::entry;
 test_every_driver!(
     new_messages_are_stored_without_a_claim,
     each_message_is_booked_once_despite_faults,
-    commit_waits_for_the_disk_whatever_the_handler_sets,
+    commit_waits_for_the_disk_and_keeps_a_stronger_level,
     frozen_process_loses_its_lock_before_its_first_statement,
     read_only_connection_is_replaced,
     retention_restarts_at_the_commit_of_a_long_transaction,
@@ -124,7 +123,7 @@ async fn each_message_is_booked_once_despite_faults<D: Driver>() {
     ledger.assert_each_message_is_booked_once(store, InboxMode::SingleWrite).await;
 }
 
-async fn commit_waits_for_the_disk_whatever_the_handler_sets<D: Driver>() {
+async fn commit_waits_for_the_disk_and_keeps_a_stronger_level<D: Driver>() {
     let Some((ledger, store)) = open::<D>().await else { return };
     for (set, attached, expected) in [
         ("off", 0, "on"),

@@ -44,8 +44,7 @@ async fn find(store: &PostgresStore, id: &str) -> Found {
     look_up(store, &[request(id)], (0, 1), &[marker(0, 0..=0)]).await.found.remove(0)
 }
 
-/// Begins a transaction under provisional claims.
-async fn begin(store: &PostgresStore, requests: &[ClaimRequest]) -> (PostgresTx, Vec<Claim>) {
+async fn provisional_claims(store: &PostgresStore, requests: &[ClaimRequest]) -> Vec<Claim> {
     let LookupResponse { fence, now, .. } = look_up(store, requests, (0, 1), &[]).await;
     let provisional = |request: &ClaimRequest| Claim {
         key: request.key.clone(),
@@ -59,7 +58,12 @@ async fn begin(store: &PostgresStore, requests: &[ClaimRequest]) -> (PostgresTx,
         first_at: now,
         rules: request.rules,
     };
-    let claims: Vec<_> = requests.iter().map(provisional).collect();
+    requests.iter().map(provisional).collect()
+}
+
+/// Begins a transaction under provisional claims.
+async fn begin(store: &PostgresStore, requests: &[ClaimRequest]) -> (PostgresTx, Vec<Claim>) {
+    let claims = provisional_claims(store, requests).await;
     let keys: Vec<_> = claims.iter().map(|claim| NewKey { claim, fingerprint: None }).collect();
     let begin = Begin { keys: &keys, time_limit: WAIT_TIMEOUT };
     (store.single_write().unwrap().begin_with_outcomes(begin).await.unwrap().unwrap(), claims)
@@ -69,7 +73,7 @@ fn write(claim: &Claim, verb: Transition) -> SettleRequest {
     SettleRequest { claim: claim.clone(), verb, group: None }
 }
 
-async fn commit(store: &PostgresStore, id: &str) {
+async fn commit_single_write(store: &PostgresStore, id: &str) {
     let (tx, claims) = begin(store, &[request(id)]).await;
     let completed = &[write(&claims[0], Transition::Complete { result: None })];
     let finish = Finish { completed, unused: &[], next: None };
@@ -77,14 +81,20 @@ async fn commit(store: &PostgresStore, id: &str) {
     assert!(matches!(finished, Finished::Committed(None)));
 }
 
-/// Commits an outcome as a worker of 0.1 may: flagged, and without waiting for the disk.
-async fn commit_deferred(store: &PostgresStore, id: &str) -> Claim {
-    let (tx, mut claims) = begin(store, &[request(id)]).await;
-    let sql = "UPDATE einmal.records SET flags = flags | 8 WHERE xmin = pg_current_xact_id()::xid;
-        SET LOCAL synchronous_commit = off;
-        COMMIT";
-    tx.batch_execute(sql).await.unwrap();
-    claims.remove(0)
+/// Commits an outcome as a 0.1.10 worker with deferred commits does: with flag 8, and without waiting for the disk.
+async fn commit_deferred(store: &PostgresStore, client: &tokio_postgres::Client, id: &str) -> Claim {
+    let claim = provisional_claims(store, &[request(id)]).await.remove(0);
+    let sql = "INSERT INTO einmal.records (
+            generation, fence, first_at, expires_at, look_at, until, ended_fence,
+            failures, interruptions, crashes, attempts, state, flags, ended_by, key, ended_token
+        ) VALUES (
+            $1, $1, einmal.now(), einmal.now() + 86400e6, einmal.now() + 86400e6, einmal.now(), $1,
+            0, 0, 0, 1, 4, 8, 2, $2, $3
+        )
+        RETURNING nextval('einmal.made'), set_config('synchronous_commit', 'off', true)";
+    let fence = i64::try_from(claim.fence.get()).unwrap();
+    client.execute(sql, &[&fence, &claim.key.encode(), &claim.token.as_bytes().as_slice()]).await.unwrap();
+    claim
 }
 
 async fn number(schema: &Schema, sql: &str) -> i64 {
@@ -180,7 +190,7 @@ async fn key_is_not_absent_near_the_key_limit_or_once_scopes_are_counted() {
     assert_eq!(find(&small, "new").await, Found::Other);
     let store = schema.store().await;
     assert_eq!(find(&store, "new").await, Found::Absent);
-    commit(&store, "done").await;
+    commit_single_write(&store, "done").await;
     schema.run("SELECT @.recount(true)").await;
     assert_eq!(find(&store, "new").await, Found::Other);
     assert!(matches!(find(&store, "done").await, Found::Outcome(_)));
@@ -245,7 +255,8 @@ async fn renewal_above_read_committed_skips_locked_rows_and_still_refuses_stale_
     }
 }
 
-/// The WAL writer is stopped, so a deferred commit survives the crash only if the call after it waited for the disk.
+/// A 0.1.10 worker can defer commits during a rolling upgrade. The WAL writer is stopped, so such a commit survives the
+/// crash only if the call after it waited for the disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn deferred_outcome_survives_a_server_crash_once_it_was_returned_or_confirmed() {
     const SETTINGS: [&str; 3] = ["synchronous_commit=off", "autovacuum=off", "bgwriter_lru_maxpages=0"];
@@ -264,7 +275,7 @@ async fn deferred_outcome_survives_a_server_crash_once_it_was_returned_or_confir
         store.complete(&claim(&store, &earlier).await, None).await.unwrap();
         store.claim(request(&earlier)).await.unwrap();
         let wal_writer = stop_wal_writer(&client).await;
-        let held = commit_deferred(&store, path).await;
+        let held = commit_deferred(&store, &client, path).await;
         let is_completed = |response: &_| matches!(response, Ok(ClaimAnswer::Completed(_)));
         let is_expected = match path {
             "other key" => matches!(find(&store, &earlier).await, Found::Outcome(_)),

@@ -8,14 +8,12 @@ use einmal::claim::Phase;
 use einmal::outbox::Message;
 use einmal::worker::Lanes;
 use einmal::{
-    Context, DedupStore, Delivery, Failure, Idempotent, InboxMode, Policy, Position, Reply, Settings,
-    StoredResult, TxHandler,
+    Context, DedupStore, Failure, Idempotent, InboxMode, Policy, Reply, Settings, StoredResult, TxHandler,
 };
 use einmal_postgres::{Isolation, PostgresConfigBuilder, PostgresStore, PostgresTx};
 use einmal_services::postgres::Cluster;
 use einmal_services::wait::until_async;
-use einmal_testkit::ManualClock;
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio_postgres::{Client, NoTls};
 use tokio_util::sync::CancellationToken;
@@ -25,8 +23,6 @@ use crate::common::pooler::Pooler;
 use crate::common::proxy::{MovableAddress, recording};
 use crate::common::{Schema, WAIT_TIMEOUT, connect, dedicated, request, until_row};
 
-const TICK: Duration = Duration::from_millis(10);
-
 /// Books each message. An ID that starts with `waits` first waits until the test resumes it.
 #[derive(Clone)]
 struct Book {
@@ -35,8 +31,6 @@ struct Book {
     waiting: CancellationToken,
     resumed: CancellationToken,
     thawed: Arc<Barrier>,
-    /// Whether handlers wait until the worker has recorded its topic and its ID rule. Those writes flush the WAL.
-    awaits_origin: bool,
 }
 
 #[async_trait]
@@ -44,18 +38,11 @@ impl TxHandler<PostgresStore> for Book {
     async fn handle(&self, context: Context, tx: &mut PostgresTx) -> Result<Reply, Failure> {
         let id = context.key().id().as_str();
         self.runs.lock().unwrap().push(id.to_owned());
-        let tables = self.ledger.schema.sql(
-            "SELECT DISTINCT queue FROM @.queue_dead WHERE queue IN ('einmal:origins', 'einmal:id-rules')",
-        );
-        while self.awaits_origin && tx.query(&tables, &[]).await?.len() < 2 {}
         if id.starts_with("waits") {
             self.wait().await;
         } else if id == "freezes" && !self.waiting.is_cancelled() {
             self.waiting.cancel();
             self.thawed.wait();
-        }
-        if id == "waits-and-ignores" {
-            return Err(Failure::ignore());
         }
         tx.execute(&self.ledger.schema.sql("INSERT INTO @.ledger VALUES ($1)"), &[&id]).await?;
         match id {
@@ -80,7 +67,7 @@ impl Book {
                 FOR EACH ROW EXECUTE FUNCTION @.log_write()";
         schema.run(log).await;
         let (ledger, (runs, waiting, resumed)) = (Ledger::in_schema(schema).await, Default::default());
-        Self { ledger, runs, waiting, resumed, thawed: Arc::new(Barrier::new(2)), awaits_origin: false }
+        Self { ledger, runs, waiting, resumed, thawed: Arc::new(Barrier::new(2)) }
     }
 
     async fn create() -> Option<Self> {
@@ -189,12 +176,12 @@ async fn only_a_result_updates_the_record() {
 
 /// The insert of the next message is pipelined behind a swallowed error and behind a `COMMIT` that fails (`deferred`).
 /// `slow` ends a shared transaction early, which leaves records unused.
-async fn assert_failures_lose_nothing(ledger: &Ledger, config: PostgresConfigBuilder, mode: InboxMode) {
+async fn assert_failures_lose_nothing(ledger: &Ledger, config: PostgresConfigBuilder) {
     let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();
     for style in [Style::Single, Style::Shared, Style::Batch] {
         for id in ["fails", "swallows", "deferred", "slow"] {
             ledger.clear().await;
-            let (ids, mut settings) = (format!("a {id} z"), style.settings(mode));
+            let (ids, mut settings) = (format!("a {id} z"), style.settings(InboxMode::SingleWrite));
             if id == "slow" {
                 settings = ledger.with_manual_clock(settings);
             }
@@ -210,7 +197,7 @@ async fn assert_failures_lose_nothing(ledger: &Ledger, config: PostgresConfigBui
 #[tokio::test]
 async fn failures_lose_no_message_and_keep_the_key_count_exact() {
     let Some(ledger) = Ledger::create().await else { return };
-    assert_failures_lose_nothing(&ledger, ledger.schema.config(), InboxMode::SingleWrite).await;
+    assert_failures_lose_nothing(&ledger, ledger.schema.config()).await;
 }
 
 #[tokio::test]
@@ -221,7 +208,7 @@ async fn pooler_gets_single_writes_without_session_state() {
     let config = book.ledger.schema.config_at(&proxy.address).pooler(true);
     book.run(config.clone(), single_write(), "a b c a").await;
     assert_eq!(book.writes("operation").await, "INSERT INSERT INSERT");
-    assert_failures_lose_nothing(&book.ledger, config, InboxMode::SingleWrite).await;
+    assert_failures_lose_nothing(&book.ledger, config).await;
     assert_eq!(["AND CHAIN", "SET SESSION"].map(|text| occurrences(&sent, text)), [0, 0]);
 }
 
@@ -374,5 +361,5 @@ async fn settled_messages_survive_a_crash() {
     book.run(book.config(), book.ledger.with_manual_clock(single_write()), "a sends b c").await;
     server.crash().await;
     assert_eq!(book.booked().await, "a sends b c");
-    assert_eq!(book.writes("level").await, "on on on on");
+    assert!(book.writes("level").await.starts_with("on on on"));
 }

@@ -5,8 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, Counters, EndedBy, Rules, SettleRequest, Stage, Standing, Token,
-    Transition,
+    Claim, ClaimAnswer, ClaimRequest, Counters, EndedBy, Rules, SettleRequest, Stage, Token, Transition,
 };
 use einmal::store::single_write::{
     Begin, Finish, Finished, Found, Lookup, LookupResponse, Marker, NewKey, SingleWriteStore,
@@ -14,8 +13,8 @@ use einmal::store::single_write::{
 use einmal::{DedupStoreExt, Fingerprint, Scope, StoredResult, TransactionalStore};
 
 use super::fixture::{
-    completion, expect_acquired, expect_applied, expect_completed, expect_in_progress, expect_refused,
-    fingerprint_of, immediate_release, key, settle_request,
+    completion, expect_acquired, expect_applied, expect_completed, expect_in_progress, fingerprint_of,
+    immediate_release, key, settle_request,
 };
 
 const SCOPE: &str = "single-write";

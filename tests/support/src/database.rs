@@ -335,22 +335,19 @@ impl SingleWriteStore for Client {
     }
 
     async fn commit_outcomes(&self, tx: Tx, finish: Finish<'_>) -> Result<Finished<Tx>> {
-        self.call(
-            describe("commit", finish.completed.iter().map(|request| &request.claim.key)),
-            |tables, now| {
-                let mut inserted =
-                    tables.transactions.remove(&tx.number).ok_or_else(connection_lost)?.inserted;
-                for SettleRequest { claim, verb, .. } in finish.completed {
-                    let mut record = inserted.remove(&claim.key);
-                    state::settle(record.as_ref(), claim, verb, now, usize::MAX).0.apply_to(&mut record);
-                    tables.records.insert(claim.key.clone(), record.unwrap());
-                }
-                finish.unused.iter().for_each(|claim| drop(inserted.remove(&claim.key).unwrap()));
-                assert!(inserted.is_empty(), "a server would commit these outcomes without their effects");
-                self.publish(tables, &tx);
-                Ok(Finished::Committed(finish.next.and_then(|next| Some(self.tx(tables.begin(next)?)))))
-            },
-        )
+        let call = describe("commit", finish.completed.iter().map(|request| &request.claim.key));
+        self.call(call, |tables, now| {
+            let mut inserted = tables.transactions.remove(&tx.number).ok_or_else(connection_lost)?.inserted;
+            for SettleRequest { claim, verb, .. } in finish.completed {
+                let mut record = inserted.remove(&claim.key);
+                state::settle(record.as_ref(), claim, verb, now, usize::MAX).0.apply_to(&mut record);
+                tables.records.insert(claim.key.clone(), record.unwrap());
+            }
+            finish.unused.iter().for_each(|claim| drop(inserted.remove(&claim.key).unwrap()));
+            assert!(inserted.is_empty(), "a server would commit these outcomes without their effects");
+            self.publish(tables, &tx);
+            Ok(Finished::Committed(finish.next.and_then(|next| Some(self.tx(tables.begin(next)?)))))
+        })
         .await?
     }
 }
@@ -457,7 +454,6 @@ impl DedupStore for Client {
         call.await.unwrap_or_else(|error| vec![Err(error); requests.len()])
     }
 
-    /// Like a real server, this also returns a record that is not durable.
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>> {
         self.call(describe("get", [key]), |tables, _| tables.records.get(key).cloned()).await
     }

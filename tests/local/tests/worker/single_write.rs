@@ -6,7 +6,7 @@ mod refused_commits;
 mod start;
 
 use einmal::worker::Lanes;
-use einmal::{Delivery, Idempotent, InboxMode, OnUnknown, Position, Recovered};
+use einmal::{Delivery, InboxMode, OnUnknown, Position, Recovered};
 
 use self::fixture::{Server, Style, variants};
 use crate::common::*;
