@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::jobs::{Job, Jobs};
 use einmal::worker::{Ack, Assignment, DurableRetries, Incoming, Lanes, WorkerBuilder, WorkerConfig};
 use einmal::{
     Answers, BatchHandler, Context, Delivery, Failure, IdSource, Identify, MemoryConfig, MemoryStore, Policy,
@@ -39,6 +40,8 @@ enum Wait {
     InStore,
     InPlace,
     AtBroker,
+    /// The messages are jobs.
+    InQueue,
 }
 
 /// Only an unordered message returns to its broker.
@@ -51,6 +54,12 @@ const SETUPS: [(Order, Wait); 7] = [
     (Order::None, Wait::InPlace),
     (Order::None, Wait::AtBroker),
 ];
+
+/// Every way in on which a poison message holds only its own key.
+fn setups_that_pass_poison() -> impl Iterator<Item = (Order, Wait)> {
+    let consumers = SETUPS.into_iter().filter(|setup| *setup != (Order::Partition, Wait::InPlace));
+    consumers.chain([(Order::Key, Wait::InQueue), (Order::None, Wait::InQueue)])
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Case {
@@ -73,6 +82,8 @@ struct State {
     is_down: bool,
     /// These messages fail every call that they are in.
     poison: Range<usize>,
+    /// Exceptions from `poison`.
+    good: Vec<usize>,
     calls: Vec<Vec<usize>>,
     done: Vec<usize>,
 }
@@ -89,7 +100,7 @@ impl BatchHandler for Api {
             batch.iter().map(|context| context.key().id().as_str().parse().unwrap()).collect();
         let mut state = self.1.lock().unwrap();
         state.calls.push(ids.clone());
-        if !state.is_down && !ids.iter().any(|id| state.poison.contains(id)) {
+        if !state.is_down && !ids.iter().any(|id| state.poison.contains(id) && !state.good.contains(id)) {
             state.done.extend(&ids);
             return Ok(ids.iter().map(|_| Ok(Reply::none())).collect());
         }
@@ -143,6 +154,7 @@ impl Ack for Receipt {
 
 struct Scene {
     broker: Broker,
+    jobs: Option<Jobs>,
     state: Arc<Mutex<State>>,
 }
 
@@ -150,22 +162,56 @@ impl Scene {
     fn start(case: Case, policy: Policy) -> Self {
         let clock = World::new(0).process_clock();
         let state = Arc::<Mutex<State>>::default();
+        let store = MemoryStore::new(MemoryConfig::default(), clock.clone());
+        let api = Api(case, Arc::clone(&state));
+        let (source, receiver) = mpsc::channel(RECORDS);
+        let broker = Broker(case, source);
+        if case.wait == Wait::InQueue {
+            let jobs = Jobs::builder(store, "jobs").clock(clock).build().unwrap();
+            let worker = jobs.worker().policy(policy).handle_batches(api).unwrap();
+            tokio::spawn(async move { worker.run(CancellationToken::new()).await });
+            return Self { broker, jobs: Some(jobs), state };
+        }
         let lanes = if case.order == Order::None { Lanes::None } else { Lanes::Partition };
         let builder = WorkerBuilder::new(Log, WorkerConfig { lanes, ..WorkerConfig::default() })
             .identify(Identify::new([IdSource::JsonPointer("/id".into())]))
-            .clock(clock.clone())
+            .clock(clock)
             .policy(policy);
         let builder = if case.order == Order::Key { builder.order_by_key() } else { builder };
         // By default, no message waits in the in-memory store.
         let builder = match case.wait {
             Wait::InStore => builder.durable_retries(Some(DurableRetries::default())),
-            Wait::InPlace | Wait::AtBroker => builder,
+            Wait::InPlace | Wait::AtBroker | Wait::InQueue => builder,
         };
-        let store = MemoryStore::new(MemoryConfig::default(), clock);
-        let worker = builder.build_batch(store, Api(case, Arc::clone(&state))).unwrap();
-        let (source, receiver) = mpsc::channel(RECORDS);
+        let worker = builder.build_batch(store, api).unwrap();
         tokio::spawn(async move { worker.run(receiver, CancellationToken::new()).await });
-        Self { broker: Broker(case, source), state }
+        Self { broker, jobs: None, state }
+    }
+
+    async fn send(&self, ids: Range<usize>) {
+        let Some(jobs) = &self.jobs else { return ids.for_each(|id| self.broker.deliver(id)) };
+        let case = self.broker.0;
+        let job = |id: usize| {
+            let job = Job::new(id.to_string(), "{}");
+            if case.order == Order::None { job } else { job.ordering_key((id % case.keys).to_string()) }
+        };
+        let results = jobs.enqueue_all(ids.map(job)).await.unwrap();
+        assert!(results.iter().all(Result::is_ok));
+    }
+
+    /// Sends `poison` and the `good` messages behind it, and returns how long those wait.
+    async fn send_behind_poison(&self, poison: Range<usize>, good: usize) -> Duration {
+        let end = poison.end + good;
+        let count = {
+            let mut state = self.state.lock().unwrap();
+            state.poison = 0..end;
+            state.good.extend(poison.end..end);
+            state.good.len()
+        };
+        let began = Instant::now();
+        self.send(poison.start..end).await;
+        self.drain(count).await;
+        began.elapsed()
     }
 
     /// Delivers `ids` during an outage, and returns the number of calls so far when it ends.
@@ -261,21 +307,49 @@ fn poison_messages_that_look_like_an_outage_use_up_their_attempts() {
 
 #[test]
 fn good_messages_finish_promptly_behind_a_run_of_poison_messages() {
-    const GOOD: usize = 10;
-    // It would block its partition.
-    for setup in SETUPS.into_iter().filter(|setup| *setup != (Order::Partition, Wait::InPlace)) {
-        for (run, limit) in [(100, 15 * SECOND), (200, 15 * SECOND), (600, 200 * SECOND)] {
+    for setup in setups_that_pass_poison() {
+        for (run, seconds) in [(100, 15), (150, 15), (200, 15), (600, 200)] {
             on_paused_clock(async {
                 let scene = Scene::start(Case::new(setup), Policy::default());
-                scene.state.lock().unwrap().poison = 0..run;
-                let began = Instant::now();
-                (0..run + GOOD).for_each(|id| scene.broker.deliver(id));
-                scene.drain(GOOD).await;
-                let waited = began.elapsed();
+                let waited = scene.send_behind_poison(0..run, 10).await;
                 println!("{setup:?}: {waited:?} behind {run} poison messages");
-                assert!(waited < limit, "{setup:?}: {waited:?} behind {run} poison messages");
+                assert!(waited < seconds * SECOND, "{setup:?}: {waited:?} behind {run} poison messages");
             });
         }
+    }
+}
+
+#[test]
+fn good_messages_finish_promptly_among_trickling_poison_messages() {
+    for setup in setups_that_pass_poison() {
+        on_paused_clock(async {
+            let scene = Scene::start(Case::new(setup), Policy::default());
+            scene.send_behind_poison(0..100, 0).await;
+            sleep(10 * SECOND).await;
+            for first in (100..).step_by(7).take(8) {
+                let waited = scene.send_behind_poison(first..first + 5, 2).await;
+                assert!(waited < 10 * SECOND, "{setup:?}: {waited:?} behind message {first}");
+                sleep(2 * SECOND).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn poison_messages_run_alone_once_another_message_has_succeeded() {
+    const RUN: usize = 150;
+    for setup in setups_that_pass_poison() {
+        on_paused_clock(async {
+            let scene = Scene::start(Case::new(setup), Policy::default());
+            scene.send_behind_poison(0..RUN, 0).await;
+            sleep(20 * SECOND).await;
+            scene.send_behind_poison(RUN..RUN, 1).await;
+            sleep(120 * SECOND).await;
+            scene.state.lock().unwrap().calls.clear();
+            sleep(300 * SECOND).await;
+            let state = scene.state.lock().unwrap();
+            assert_eq!(state.calls.iter().map(Vec::len).max(), Some(1), "{setup:?}");
+        });
     }
 }
 

@@ -4,8 +4,8 @@
 //! Meanwhile, waits end at common times, and an ordinary error of a batch counts as `unavailable`. A run of poison
 //! messages looks the same, so a batch with a message that has not failed by itself is still bisected, up to a limit.
 //!
-//! The messages that have failed in the outage are *excused*: they go on sharing calls, unless they fail alone after it.
-//! This is not durable, so in another process, a message with a failed attempt runs alone.
+//! The messages that have failed in the outage are *excused*: they go on sharing calls, until they fail alone or with
+//! an ordinary error after it. This is not durable, so in another process, a message with a failed attempt runs alone.
 //!
 //! Invariants:
 //!
@@ -15,6 +15,8 @@
 //!   Tested by `message_that_failed_while_others_succeeded_stays_alone`.
 //! - A run of poison messages hardly delays the good ones behind it.
 //!   Tested by `good_messages_finish_promptly_behind_a_run_of_poison_messages`.
+//! - The same poison messages never begin a second outage.
+//!   Tested by `poison_messages_run_alone_once_another_message_has_succeeded`.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -34,7 +36,8 @@ use crate::unwind::drop_caught;
 const MIN_FAILED: usize = 32;
 /// A batch up to this size is the last step of a bisection.
 const MAX_LAST_STEP: usize = 3;
-/// Without a success, this many batches are bisected in each period. Each costs two calls, and isolates about one message.
+/// Without a success, this many batches with a new message are bisected in each period. Each costs two calls, and
+/// isolates about one message.
 const MAX_BISECTIONS: u32 = 256;
 const BISECTION_PERIOD: Duration = Duration::from_secs(60);
 /// Waits end at multiples of one, two, four or this many seconds.
@@ -91,6 +94,16 @@ impl State {
         match self.causes.get(&message) {
             Some(cause) => *cause == Cause::Outage,
             None => self.is_on() && self.failed.contains(&message),
+        }
+    }
+
+    /// A message that still fails after its outage is probably poison. If it counted towards another outage, a run of
+    /// them would begin one after every success.
+    fn withdraw_excuse(&mut self, message: u64) {
+        if !self.is_on()
+            && let Some(cause) = self.causes.get_mut(&message)
+        {
+            *cause = Cause::Message;
         }
     }
 
@@ -178,15 +191,13 @@ impl TotalOutage {
         error: &AttemptError,
         is_alone: bool,
     ) {
-        if matches!(
-            error,
-            AttemptError::Unavailable { .. } | AttemptError::Failed { failing: Failing::Retry { .. }, .. }
-        ) {
-            self.record_failure(flow, claim, is_alone);
+        let is_ordinary = matches!(error, AttemptError::Failed { failing: Failing::Retry { .. }, .. });
+        if is_ordinary || matches!(error, AttemptError::Unavailable { .. }) {
+            self.record_failure(flow, claim, is_alone, is_ordinary);
         }
     }
 
-    fn record_failure(&self, flow: &Flow, claim: &Claim, is_alone: bool) {
+    fn record_failure(&self, flow: &Flow, claim: &Claim, is_alone: bool, is_ordinary: bool) {
         // In a shared transaction, each message has a call of its own anyway.
         if !flow.batches.window.is_in_use() {
             return;
@@ -194,7 +205,11 @@ impl TotalOutage {
         let has_begun = {
             let mut state = self.lock();
             let was_on = state.is_on();
-            state.record_failure(self.hasher.hash_one(&claim.key), is_alone, claim.counters.failures > 0);
+            let message = self.hasher.hash_one(&claim.key);
+            if is_ordinary {
+                state.withdraw_excuse(message);
+            }
+            state.record_failure(message, is_alone, claim.counters.failures > 0);
             state.is_on() && !was_on
         };
         if has_begun {
@@ -239,13 +254,21 @@ pub(super) fn record_failed_batch(flow: &Flow, batch: &[&mut BatchMember<'_>], c
     if cause == CONFLICT {
         return;
     }
-    flow.batches.outage.lock().record_bisection(flow.clock.monotonic());
+    let outage = &flow.batches.outage;
+    if has_new_message(batch) {
+        outage.lock().record_bisection(flow.clock.monotonic());
+    }
     if batch.len() > MAX_LAST_STEP {
         return;
     }
     for lease in batch.iter().filter_map(|member| member.claimed.as_ref().ok()) {
-        flow.batches.outage.record_failure(flow, lease.claim(), /* is_alone */ true);
+        outage.record_failure(flow, lease.claim(), /* is_alone */ true, /* is_ordinary */ true);
     }
+}
+
+/// Returns whether `batch` has a message without a failed attempt.
+fn has_new_message(batch: &[&mut BatchMember<'_>]) -> bool {
+    batch.iter().any(|member| member.claimed.as_ref().is_ok_and(|lease| lease.claim().counters.failures == 0))
 }
 
 /// Returns whether an ordinary error of `batch` would count as `unavailable`. An old batch is bisected as usual, so that
@@ -255,9 +278,7 @@ pub(super) fn applies_to(flow: &Flow, batch: &[&mut BatchMember<'_>]) -> bool {
     if batch.len() < 2 || !outage.is_on() || is_too_old(flow, batch) {
         return false;
     }
-    let mut leases = batch.iter().filter_map(|member| member.claimed.as_ref().ok());
-    let have_all_failed = leases.all(|lease| lease.claim().counters.failures > 0);
-    have_all_failed || !outage.lock().may_bisect(flow.clock.monotonic())
+    !has_new_message(batch) || !outage.lock().may_bisect(flow.clock.monotonic())
 }
 
 /// Makes a call `unavailable` as a whole, if it has returned nothing but ordinary errors.
