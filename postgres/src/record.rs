@@ -43,7 +43,8 @@ pub(crate) fn with_literals(sql: &str) -> String {
 pub(crate) const STARTED: i16 = 1;
 const ISOLATED: i16 = 2;
 pub(crate) const TOO_LONG: i16 = 4;
-/// A worker of 0.1 may have committed the outcome without waiting for the disk. The schema's functions ignore this bit.
+/// A 0.1.10 worker may have committed the outcome without waiting for the disk. This version only reads the bit, and the
+/// schema's functions ignore it.
 pub(crate) const DEFERRED: i16 = 8;
 
 /// The longest duration that is distinguished from forever: about 18,000 years.

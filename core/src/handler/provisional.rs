@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::{Context, HeldClaim};
-use crate::claim::{Claim, ClaimAnswer, ClaimRequest};
+use crate::claim::{ClaimAnswer, ClaimRequest};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::fingerprint::Fingerprint;
 use crate::store::single_write::{Begin, Lookup, LookupResponse, Marker, NewKey, SingleWriteStore};
@@ -22,7 +22,7 @@ pub(crate) type AnyTx = Box<dyn Any + Send>;
 #[derive(Debug)]
 pub(crate) struct Provisional {
     pub(crate) fingerprint: Option<Fingerprint>,
-    /// Keeps the markers of its series in place.
+    /// Keeps the worker's markers on this message.
     pub(crate) _series: Arc<Series>,
     /// Whether a handler was given a transaction under this claim.
     pub(crate) has_run: AtomicBool,

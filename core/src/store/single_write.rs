@@ -162,7 +162,8 @@ pub trait SingleWriteStore: Send + Sync {
     /// Returns an error if the store failed. Nothing was written.
     async fn begin_with_outcomes(&self, begin: Begin<'_>) -> Result<Option<Self::Tx>, StoreError>;
 
-    /// Commits a transaction that [`begin_with_outcomes`](Self::begin_with_outcomes) began.
+    /// Commits a transaction that [`begin_with_outcomes`](Self::begin_with_outcomes) began. The commit MUST be
+    /// durable when this returns.
     ///
     /// # Errors
     /// Fails like [`commit`](super::transactional::TransactionalStore::commit).

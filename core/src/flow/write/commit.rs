@@ -90,9 +90,9 @@ async fn send(
         .and_then(|slot| slot.choose_successor()?.downcast::<HeldClaim>().ok());
     let following = ahead.map(|next| &*next.held).or(successor.as_deref());
     let call = async {
-        let is_committed = match (first.is_provisional(), &*completed) {
+        let is_committed = match &*completed {
             _ if !has_claim => tx.commit_alone().await?,
-            (true, completed) => {
+            completed if first.is_provisional() => {
                 let key = following.map(HeldClaim::new_key);
                 let keys = key.as_slice();
                 let time_limit = flow.policy.time_limit();
@@ -110,7 +110,7 @@ async fn send(
                 }
             }
             // Every store has this call, and only this one says why an outcome was refused.
-            (false, [SettleRequest { claim, verb: Transition::Complete { result }, .. }])
+            [SettleRequest { claim, verb: Transition::Complete { result }, .. }]
                 if ahead.is_none() && unused.is_empty() =>
             {
                 match tx.commit(claim, result.clone()).await? {
@@ -119,7 +119,7 @@ async fn send(
                     TxAnswer::Conflict => false,
                 }
             }
-            (false, _) => {
+            _ => {
                 let requests = match ahead.map(|next| next.request(Transition::Started, None)) {
                     Some(start) => completed.iter().cloned().chain([start]).collect(),
                     None => std::mem::take(&mut completed).into_owned(),
