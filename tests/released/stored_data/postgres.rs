@@ -144,7 +144,7 @@ async fn check_and_finish_work(released: &ReleasedStore, database: &str) {
     check_all_records(&store, released, ClaimOwners::Remote).await;
     unfinished::finish(&store, released).await;
     if released.release >= Release::V0_1_2 {
-        // The release has handled the first 20 messages in each of the two modes.
+        // The release has handled the first 20 messages in each of the two scopes.
         assert_eq!(Box::pin(crate::single_write::consume(&store, 25)).await.unwrap(), 10);
     }
 }

@@ -1,7 +1,6 @@
-//! Runs a PostgreSQL inbox in both modes that write each record once.
+//! Runs a PostgreSQL inbox that writes each record once.
 
 use anyhow::Result;
-use einmal::options::InboxMode;
 use einmal::worker::{Assignment, Incoming, Lanes, Worker, WorkerConfig};
 use einmal::{Context, Failure, Idempotent, Reply, Scope, Settings, TxHandler};
 use einmal_postgres::{PostgresStore, PostgresTx};
@@ -19,11 +18,12 @@ impl TxHandler<PostgresStore> for Restock {
     }
 }
 
-/// Delivers the first `messages` offsets of a partition in each mode, and returns how many handlers ran.
+/// Delivers the first `messages` offsets of a partition in each of two scopes, and returns how many handlers ran.
 pub async fn consume(store: &PostgresStore, messages: u8) -> Result<u64> {
     let mut runs = 0;
-    for (scope, mode) in [("single", InboxMode::SingleWrite), ("deferred", InboxMode::DeferredFsync)] {
-        let settings = Settings::new(Scope::new(scope)?).policy(policy()?).inbox_mode(mode);
+    // In the recorded stores of 0.1, the second scope has outcomes that were committed without waiting for the disk.
+    for scope in ["single", "deferred"] {
+        let settings = Settings::new(Scope::new(scope)?).policy(policy()?);
         let config = WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() };
         let worker = Worker::new(&Idempotent::in_tx(store.clone(), Restock, settings)?, config)?;
         let ((broker, source), stop) =
