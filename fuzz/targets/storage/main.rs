@@ -31,9 +31,7 @@ fn write_seeds() {
     let frames = import::unsealed(&sample.export);
 
     let mut all = vec![vec![4, 1, 0], vec![4, 2, 0, 7], vec![5, 0, 0, 40, 7], vec![5, 1, 0, 9, 7]];
-    all.extend(
-        sample.records.iter().map(|record| [&[0], &postcard::to_vec(record).unwrap()[..]].concat()),
-    );
+    all.extend(sample.records.iter().map(|record| [&[0], &postcard::to_vec(record).unwrap()[..]].concat()));
     for message in &messages {
         all.push([&[1], &message[..]].concat());
         all.push([&[2], &block_on(entries::encoded(message))[..]].concat());
