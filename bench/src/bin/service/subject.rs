@@ -34,8 +34,6 @@ pub(crate) enum Work {
     /// The same as `Shared`, behind a router with five routes that skips half of the messages.
     Routed,
     Batch,
-    /// The same as `Single`, with durable retries.
-    Retries,
     /// The same as `Single`, but one loop posts each message to a webhook receiver.
     Webhook,
     /// It writes to MySQL, in a transactional step.
@@ -146,7 +144,6 @@ pub(crate) fn rows(name: &str) -> Vec<[String; 2]> {
                 row("sqlx/batch/key/1000", "hand-sqlx/batch/partition/1000"),
                 row("sqlx/waiting/key/1000", "hand-sqlx/waiting/partition/1000"),
                 row("sqlx/single/topic/1000", "hand-sqlx/single/topic/1000"),
-                row("sqlx/retries/topic/1000", "hand-sqlx/single/topic/1000"),
                 row("sqlx/webhook/topic/1000", "hand-sqlx/single/topic/1000"),
                 row("sled/step/key/1000", "hand-sqlx/step/partition/1000"),
                 row("sled/step/topic/1000", "hand-sqlx/step/topic/1000"),

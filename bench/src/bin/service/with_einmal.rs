@@ -8,7 +8,7 @@ use einmal::{DedupStore, InboxMode, MemoryStore, Policy};
 use einmal_app::axum::{Router, body::Body, http::Request};
 use einmal_app::types::Source;
 use einmal_app::webhook::{Provider, Verified, WebhookReceiver};
-use einmal_app::{Consumer, DurableRetries, IntoHandler, Json, Kafka, Processor, Service, State, Steps};
+use einmal_app::{Consumer, IntoHandler, Json, Kafka, Processor, Service, State, Steps};
 use einmal_app::{Sender, SledTx, Unknown, handler, kafka, step_table, store};
 use einmal_postgres::PostgresTx;
 use rdkafka::Message;
@@ -133,7 +133,7 @@ pub(crate) async fn run(run: &Run, subject: Subject) -> Result<Usage> {
         }
         (Postgres | ClaimFirst, Work::Batch) => serve!(postgres().await?, book_many),
         (Sqlx, Work::Waiting) => serve!(inbox().await?, sqlx_wait_and_book),
-        (Sqlx, Work::Single | Work::Shared | Work::Retries) => {
+        (Sqlx, Work::Single | Work::Shared) => {
             serve!(inbox().await?, sqlx_book)
         }
         (Sqlx, Work::Routed) => {
@@ -208,7 +208,6 @@ fn configure<K: Source>(
     let consumer = consumer.id_at("/id");
     let consumer = match work {
         Work::Shared | Work::Routed => consumer.policy(Policy::builder().shared_tx(work.size()).build()?),
-        Work::Retries => consumer.durable_retries(DurableRetries::default()),
         _ => consumer,
     };
     Ok(if program == Program::ClaimFirst { consumer.inbox_mode(InboxMode::ClaimFirst) } else { consumer })
