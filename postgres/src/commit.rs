@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use einmal::claim::state::{self, Change};
 use einmal::claim::{Claim, Refusal, SettleAnswer, SettleRequest, Standing, Transition};
-use einmal::{StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
+use einmal::{StoreError, StoreErrorKind, TxAnswer};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
@@ -258,16 +258,15 @@ pub(crate) async fn confirm_refusal(
 }
 
 /// Commits a single outcome as a batch of one. If nothing was written, the record in `store` determines the reason.
-pub(crate) async fn single_outcome<I: TransactionalStore>(
-    inbox: &I,
+pub(crate) async fn single_outcome<F: Future<Output = Result<bool, StoreError>>>(
     store: &PostgresStore,
-    tx: I::Tx,
     claim: &Claim,
     result: Option<Bytes>,
+    commit_many: impl FnOnce(Vec<SettleRequest>) -> F,
 ) -> Result<TxAnswer, StoreError> {
     let transition = Transition::Complete { result };
     let request = SettleRequest { claim: claim.clone(), verb: transition.clone(), group: None };
-    let is_committed = inbox.commit_many(tx, vec![request]).await?;
+    let is_committed = commit_many(vec![request]).await?;
     if is_committed {
         return Ok(TxAnswer::Settled(SettleAnswer::Applied(Standing::Completed)));
     }

@@ -30,7 +30,7 @@ use bytes::Bytes;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
-use einmal::store::queue::{QueueChanges, QueueStore};
+use einmal::store::queue::{EntryLocation, QueueChanges, QueueName, QueueStore};
 use einmal::store::single_write::SingleWriteStore;
 use einmal::store::steps::StepStore;
 use einmal::store::tx_capacity::{PoolSize, TxCapacity};
@@ -360,7 +360,18 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
     }
 
     async fn commit(&self, tx: P::Tx, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
-        single_outcome(self, &self.store, tx, claim, result).await
+        self.__private_commit_removing(tx, claim, result, Vec::new()).await
+    }
+
+    async fn __private_commit_removing(
+        &self,
+        tx: P::Tx,
+        claim: &Claim,
+        result: Option<Bytes>,
+        finished: Vec<(QueueName, EntryLocation)>,
+    ) -> Result<TxAnswer, StoreError> {
+        let commit_many = move |requests| self.__private_commit_many_removing(tx, requests, finished);
+        single_outcome(&self.store, claim, result, commit_many).await
     }
 
     async fn commit_alone(&self, tx: P::Tx) -> Result<bool, StoreError> {
@@ -387,13 +398,30 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         true
     }
 
-    async fn commit_many(&self, tx: P::Tx, mut requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
-        let Some(first) = requests.first() else { return self.commit_alone(tx).await };
+    async fn commit_many(&self, tx: P::Tx, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+        self.__private_commit_many_removing(tx, requests, Vec::new()).await
+    }
+
+    async fn __private_commit_many_removing(
+        &self,
+        tx: P::Tx,
+        mut requests: Vec<SettleRequest>,
+        finished: Vec<(QueueName, EntryLocation)>,
+    ) -> Result<bool, StoreError> {
         let mut tx = self.hold(tx);
+        let mut removals = QueueChanges::__private_removals(finished);
+        // Above `READ COMMITTED`, removals must follow the commit.
+        let may_remove_with_outcomes = !self.locks_claims() && !requests.is_empty();
+        if !removals.is_empty() && !may_remove_with_outcomes {
+            self.attach_all(&mut tx, std::mem::take(&mut removals), None).await?;
+        }
+        let Some(first) = requests.first() else {
+            return self.commit_alone(ScopeGuard::into_inner(tx)).await;
+        };
         self.resume(&mut tx, Some(&first.claim)).await?;
         let mut postponed = Postponed::default();
         postponed.take_start(self.store.inner.isolation, &mut requests);
-        let is_committed = self.commit_requests(ScopeGuard::into_inner(tx), &requests).await?;
+        let is_committed = self.commit_requests(ScopeGuard::into_inner(tx), &requests, &removals).await?;
         if is_committed && !postponed.is_empty() {
             Box::pin(postponed.send(Arc::clone(&self.store.inner))).await;
         }

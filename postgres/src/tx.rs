@@ -389,7 +389,7 @@ impl TransactionalStore for PostgresStore {
                 "the transaction was begun for another claim",
             ));
         }
-        commit::single_outcome(self, self, tx, claim, result).await
+        commit::single_outcome(self, claim, result, move |requests| self.commit_many(tx, requests)).await
     }
 
     async fn commit_alone(&self, tx: PostgresTx) -> Result<bool, StoreError> {

@@ -13,7 +13,7 @@ use super::provisional::{AnyTx, require_single_write};
 use crate::claim::{Claim, SettleRequest};
 use crate::error::StoreError;
 use crate::outbox::Sender;
-use crate::store::queue::QueueChanges;
+use crate::store::queue::{EntryLocation, QueueChanges, QueueName};
 use crate::store::single_write::{Finish, Finished};
 use crate::store::transactional::{TransactionalStore, TxAnswer};
 use crate::store::tx_capacity::TxSlot;
@@ -84,11 +84,20 @@ pub(crate) trait Commit: Send {
         inserted: Option<&Claim>,
     ) -> Result<(), StoreError>;
 
-    /// Commits together with the completion of `claim`.
-    async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError>;
+    /// Commits together with the completion of `claim`, and removes the `finished` entries.
+    async fn commit(
+        self: Box<Self>,
+        claim: &Claim,
+        result: Option<Bytes>,
+        finished: Vec<(QueueName, EntryLocation)>,
+    ) -> Result<TxAnswer, StoreError>;
 
-    /// Commits together with all `requests`. Returns `false` on a conflict.
-    async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError>;
+    /// Commits together with all `requests`, and removes the `finished` entries. Returns `false` on a conflict.
+    async fn commit_many(
+        self: Box<Self>,
+        requests: Vec<SettleRequest>,
+        finished: Vec<(QueueName, EntryLocation)>,
+    ) -> Result<bool, StoreError>;
 
     /// Commits a transaction that already contains its outcomes.
     async fn commit_outcomes(self: Box<Self>, finish: Finish<'_>) -> Result<Finished<AnyTx>, StoreError>;
@@ -136,14 +145,29 @@ impl<S: TransactionalStore> Commit for OpenTransaction<S> {
         store.__private_attach_all(tx, all_changes, inserted).await
     }
 
-    async fn commit(self: Box<Self>, claim: &Claim, result: Option<Bytes>) -> Result<TxAnswer, StoreError> {
+    async fn commit(
+        self: Box<Self>,
+        claim: &Claim,
+        result: Option<Bytes>,
+        finished: Vec<(QueueName, EntryLocation)>,
+    ) -> Result<TxAnswer, StoreError> {
         let (store, tx) = ScopeGuard::into_inner(self.open);
-        store.commit(tx, claim, result).await
+        if finished.is_empty() {
+            return store.commit(tx, claim, result).await;
+        }
+        store.__private_commit_removing(tx, claim, result, finished).await
     }
 
-    async fn commit_many(self: Box<Self>, requests: Vec<SettleRequest>) -> Result<bool, StoreError> {
+    async fn commit_many(
+        self: Box<Self>,
+        requests: Vec<SettleRequest>,
+        finished: Vec<(QueueName, EntryLocation)>,
+    ) -> Result<bool, StoreError> {
         let (store, tx) = ScopeGuard::into_inner(self.open);
-        store.commit_many(tx, requests).await
+        if finished.is_empty() {
+            return store.commit_many(tx, requests).await;
+        }
+        store.__private_commit_many_removing(tx, requests, finished).await
     }
 
     async fn commit_outcomes(self: Box<Self>, finish: Finish<'_>) -> Result<Finished<AnyTx>, StoreError> {

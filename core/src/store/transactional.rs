@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::DedupStore;
-use super::queue::QueueChanges;
+use super::queue::{EntryLocation, QueueChanges, QueueName};
 use super::single_write::SingleWriteStore;
 use super::tx_capacity::TxCapacity;
 use crate::claim::{Claim, SettleAnswer, SettleRequest};
@@ -202,6 +202,32 @@ pub trait TransactionalStore: DedupStore {
             self.attach(tx, queue_changes).await?;
         }
         Ok(())
+    }
+
+    /// Not part of the public API. Like [`commit`](Self::commit), and atomically removes the `finished` entries from
+    /// their queues. A store can do both in one request.
+    #[doc(hidden)]
+    async fn __private_commit_removing(
+        &self,
+        mut tx: Self::Tx,
+        claim: &Claim,
+        result: Option<Bytes>,
+        finished: Vec<(QueueName, EntryLocation)>,
+    ) -> Result<TxAnswer, StoreError> {
+        self.__private_attach_all(&mut tx, QueueChanges::__private_removals(finished), None).await?;
+        self.commit(tx, claim, result).await
+    }
+
+    /// Not part of the public API. Does the same for [`commit_many`](Self::commit_many).
+    #[doc(hidden)]
+    async fn __private_commit_many_removing(
+        &self,
+        mut tx: Self::Tx,
+        requests: Vec<SettleRequest>,
+        finished: Vec<(QueueName, EntryLocation)>,
+    ) -> Result<bool, StoreError> {
+        self.__private_attach_all(&mut tx, QueueChanges::__private_removals(finished), None).await?;
+        self.commit_many(tx, requests).await
     }
 
     /// Not part of the public API. Makes every commit of a shared transaction fail until the guard is removed.

@@ -4,27 +4,36 @@
 //! refuses by raising an error. Such a request can't have parameters, and its text, with the keys, can reach the logs of
 //! the client and the server. An outcome that has a result therefore takes two requests.
 //!
+//! The check of an ordinary claim also removes the queue entries that its handlers have finished.
+//!
 //! Invariants:
 //!
 //! - A claim that is no longer held commits nothing.
 //!   Tested by `lost_claim_stops_the_commit_in_its_own_request`.
 //! - No statement's text contains a result.
 //!   Tested by `result_is_sent_as_a_parameter`.
+//! - An entry is removed with its outcome or not at all.
+//!   Tested by `entry_is_removed_only_with_its_outcome`.
+//! - At `READ COMMITTED`, the removal takes no request of its own.
+//!   Tested by `job_is_removed_in_the_statement_of_its_outcome`.
 
 use std::sync::atomic::Ordering;
 
 use einmal::StoreError;
 use einmal::claim::{SettleRequest, Transition};
+use einmal::store::queue::QueueChanges;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, TryStreamExt};
 use scopeguard::ScopeGuard;
 use tokio::task::coop::unconstrained;
 
 use super::errors::explain;
+use super::statements::settle_and_commit;
 use super::{ClientError, Inbox, TxPool};
 use crate::commit::{NOT_HELD, arguments, confirm_refusal};
 use crate::error::is_contended;
 use crate::handler_error::with_role_remedy;
+use crate::queue::attach::AttachArguments;
 
 /// The statement that failed in a request that ends with a commit.
 pub(super) enum Failed<E> {
@@ -60,20 +69,29 @@ impl<P: TxPool> Inbox<P> {
         Joined::Sent(sent)
     }
 
-    /// Writes `requests` of ordinary claims, and commits if all of them apply.
+    /// Writes `requests` of ordinary claims and `removals`, which add no entries. Commits if all requests apply.
     pub(super) async fn commit_requests(
         &self,
         tx: P::Tx,
         requests: &[SettleRequest],
+        removals: &[QueueChanges],
     ) -> Result<bool, StoreError> {
-        let params = arguments(&self.store.inner, requests).text_params();
+        let mut params = Vec::from(arguments(&self.store.inner, requests).text_params());
+        let settle = if removals.is_empty() {
+            &self.sql.settle
+        } else {
+            let [.., queues, orders, numbers, owners] =
+                AttachArguments::new(removals.iter().map(|changes| (1, changes))).text_params();
+            params.extend([queues, orders, numbers, owners]);
+            &self.sql.settle_and_remove
+        };
         let joined = if self.may_join_commit(requests) {
-            self.check_and_commit(tx, &self.sql.settle_and_commit(&params, requests.len())).await
+            self.check_and_commit(tx, &settle_and_commit(settle, &params, requests.len())).await
         } else {
             Joined::NotSent(tx)
         };
         let committed = match joined {
-            Joined::NotSent(tx) => return self.commit_after(tx, requests, &self.sql.settle, &params).await,
+            Joined::NotSent(tx) => return self.commit_after(tx, requests, settle, &params).await,
             Joined::Sent(Ok(())) => Ok(true),
             Joined::Sent(Err(Failed::Check(error))) if is_not_held::<P>(&error) => Ok(false),
             Joined::Sent(Err(Failed::Check(error) | Failed::Commit(error))) => Err(error),

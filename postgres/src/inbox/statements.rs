@@ -19,11 +19,9 @@ const SETTLE: &str = "SELECT 1 FROM @@settle(
 ) s WHERE s.answer < 9 AND s.changed
     AND current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))";
 
-/// Makes [`SETTLE`] fail unless it selects `$13` rows, and commits. The server shows only the start of a long query, so
-/// the comment lets [`find_hanging_commit`](crate::silence::find_hanging_commit) recognize this one.
-const SETTLE_AND_COMMIT: &str =
-    "/* COMMIT */ SELECT CASE WHEN count(*) <> $13::int8 THEN (@MESSAGE || count(*))::boolean END
-    FROM (@SETTLE) applied; COMMIT AND CHAIN";
+/// An SQL condition that removes finished entries from their queues. The subquery runs at most once per statement.
+const REMOVE: &str = "(SELECT @@queue_attach('{}', '{}', '{}', '{}', '{}', '{}',
+    $13::text::text[], $14::text::int8[], $15::text::int8[], $16::text::int4[], '{t}'))";
 
 #[derive(Debug)]
 pub(super) struct TextStatements {
@@ -37,8 +35,7 @@ pub(super) struct TextStatements {
     joined_one: String,
     joined_many: String,
     pub(super) settle: String,
-    /// The template of [`Self::settle_and_commit`].
-    joined_settle: String,
+    pub(super) settle_and_remove: String,
     pub(super) delete_unused: String,
 }
 
@@ -68,7 +65,9 @@ impl TextStatements {
             )
         };
         let joined = |sql: &str| format!("{sql}; COMMIT AND CHAIN");
-        let settle = preserve_commit_level(&store.names.render(&format!("{SETTLE} AND {IS_OPEN}")));
+        let settle_if = |condition: &str| {
+            preserve_commit_level(&store.names.render(&format!("{SETTLE} AND {condition}")))
+        };
         Self {
             insert_one: insert(&one, "bytea"),
             insert_many: insert(&first.insert_many, "bytea[]"),
@@ -80,10 +79,8 @@ impl TextStatements {
             ),
             joined_one: joined(&last.finish_one),
             joined_many: joined(&last.finish_unchanged),
-            joined_settle: SETTLE_AND_COMMIT
-                .replace("@MESSAGE", NOT_HELD_MESSAGE)
-                .replace("@SETTLE", &settle),
-            settle,
+            settle: settle_if(IS_OPEN),
+            settle_and_remove: settle_if(&format!("CASE WHEN {IS_OPEN} THEN {REMOVE} END")),
             delete_unused: bind(&last.delete_unused, 0, &["bytea[]"]),
         }
     }
@@ -96,15 +93,26 @@ impl TextStatements {
         let sql = if completed == 1 { &self.joined_one } else { &self.joined_many };
         sql.replace("$1", &completed.to_string())
     }
+}
 
-    /// Returns [`Self::settle`] with the `params` of `count` requests as literals, followed by the commit.
-    pub(super) fn settle_and_commit(&self, params: &[String; 12], count: usize) -> String {
-        let sql = self.joined_settle.replace("$13", &count.to_string());
-        // From the back, because `$1` is a prefix of `$10`. The parameters consist of numbers and hexadecimal digits.
-        params.iter().enumerate().rfold(sql, |sql, (index, param)| {
-            sql.replace(&format!("${}", index + 1), &format!("E'{}'", param.replace('\\', r"\\")))
-        })
-    }
+/// Returns a request that runs `settle` with its `params` as literals, fails unless that selects `count` rows, and commits.
+///
+/// The server shows only the start of a long query, so the comment lets
+/// [`find_hanging_commit`](crate::silence::find_hanging_commit) recognize this one.
+pub(super) fn settle_and_commit(settle: &str, params: &[String], count: usize) -> String {
+    // From the back, because `$1` is a prefix of `$10`.
+    let settle = params.iter().enumerate().rfold(settle.to_owned(), |sql, (index, param)| {
+        sql.replace(&format!("${}", index + 1), &literal(param))
+    });
+    format!(
+        "/* COMMIT */ SELECT CASE WHEN count(*) <> {count} THEN ({NOT_HELD_MESSAGE} || count(*))::boolean END
+        FROM ({settle}) applied; COMMIT AND CHAIN"
+    )
+}
+
+/// Quotes `text`. It also escapes `$`, so that no part of a queue's name is taken for a placeholder.
+fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''").replace('$', r"\x24"))
 }
 
 pub(super) fn bytea_array(items: &[impl AsRef<[u8]>]) -> String {

@@ -4,9 +4,11 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-use einmal::claim::{Claim, SettleRequest, Transition};
+use einmal::claim::{Claim, SettleAnswer, SettleRequest, Transition};
+use einmal::jobs::{Job, Jobs};
+use einmal::store::queue::{Entry, EntryLocation, ListKind, QueueName, QueueStore, Take};
 use einmal::store::single_write::{Begin, Finish, Finished, NewKey, SingleWriteStore};
-use einmal::{DedupStore, StoreError, TransactionalStore};
+use einmal::{DedupStore, StoreError, TransactionalStore, TxAnswer};
 use einmal_postgres::__private::find_hanging_commit;
 use einmal_postgres::{Inbox, TxPool};
 
@@ -15,6 +17,8 @@ use crate::common::pooler::Pooler;
 use crate::common::proxy::{cut_after, holding, recording};
 use crate::common::{WAIT_TIMEOUT, claim, connect, request, until_row};
 use crate::inbox_modes::{begin, commit};
+use crate::jobs::run_until_empty;
+use crate::queue::{HOLDER, entry};
 
 const JOINED: &str = "; COMMIT AND CHAIN";
 
@@ -50,6 +54,8 @@ macro_rules! with_sqlx {
                 lost_claim_stops_the_commit_in_its_own_request,
                 failed_commit_of_an_ordinary_claim_is_no_refusal,
                 result_is_sent_as_a_parameter,
+                entry_is_removed_only_with_its_outcome,
+                job_is_removed_in_the_statement_of_its_outcome,
                 hanging_commit_of_an_ordinary_claim_is_recognized,
                 lost_reply_is_a_retryable_error_and_keeps_the_key_counted,
                 cancelled_commit_is_atomic_and_returns_a_clean_connection,
@@ -272,6 +278,73 @@ async fn result_is_sent_as_a_parameter<P: Pool>() {
     assert!(rig.complete(&[&held], "SELECT", Some("private")).await.unwrap());
     rig.assert_committed(&["a"]).await;
     assert!(!String::from_utf8_lossy(&sent.lock().unwrap()).contains(JOINED));
+}
+
+/// Adds an entry to `queue`, and takes it.
+async fn push_and_take(store: &dyn QueueStore, queue: &QueueName) -> (QueueName, EntryLocation) {
+    store.push(vec![Entry { queue: queue.clone(), ..entry(1, "") }]).await.unwrap();
+    let held = store.hold(HOLDER, vec![(queue.clone(), WAIT_TIMEOUT)]).await.unwrap().remove(0);
+    let shards = held.leases.iter().map(|lease| lease.shard).collect();
+    let take = Take { queue: queue.clone(), shards, skip: Vec::new(), limit: 1, bytes: usize::MAX };
+    (queue.clone(), store.take(take).await.unwrap().entries[0].place)
+}
+
+async fn entry_is_removed_only_with_its_outcome<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let (proxy, sent) = recording(ledger.schema.address()).await;
+    let Rig { inbox, .. } = Rig::<P>::new(&ledger, &proxy.address).await;
+    let store = ledger.schema.store().await;
+    // The name has every character that is special in a literal or in a template.
+    let queue = QueueName::new(r#"it's $1, "$13" {\ä} @@"#).unwrap();
+    let waiting = async || store.list(&queue, ListKind::Waiting, None, 10).await.unwrap().entries.len();
+    let complete = async |claim: &Claim,
+                          finished: &[(QueueName, EntryLocation)],
+                          result: Option<&'static str>,
+                          sql: &str| {
+        let mut tx = inbox.begin(claim).await.unwrap();
+        tx.run(ledger.schema.sql(sql)).await.unwrap();
+        inbox.__private_commit_removing(tx, claim, result.map(Into::into), finished.to_vec()).await
+    };
+    let results = [("joined", None), ("with a result", Some("private"))];
+    for (id, result) in results {
+        let finished = [push_and_take(&store, &queue).await];
+        let lost = claim(&inbox, id).await;
+        let release = Transition::Release { delay: Duration::ZERO };
+        let release = SettleRequest { claim: lost.clone(), verb: release, group: None };
+        inbox.settle_many(vec![release]).await.remove(0).unwrap();
+        let held = claim(&inbox, id).await;
+
+        let refused = complete(&lost, &finished, result, "SELECT").await.unwrap();
+        assert!(matches!(refused, TxAnswer::Settled(SettleAnswer::Refused(_))), "{refused:?}");
+        complete(&held, &finished, result, "INSERT INTO @.deferred VALUES (1), (1)").await.unwrap_err();
+        assert_eq!(waiting().await, 1, "{id}");
+        let applied = complete(&held, &finished, result, "SELECT").await.unwrap();
+        assert!(matches!(applied, TxAnswer::Settled(SettleAnswer::Applied(_))), "{applied:?}");
+        assert_eq!(waiting().await, 0, "{id}");
+    }
+    assert_eq!(String::from_utf8_lossy(&sent.lock().unwrap()).matches(JOINED).count(), 3);
+
+    // Outside a transaction, the removal would be committed by itself.
+    let (held, finished) = (claim(&inbox, "ended").await, [push_and_take(&store, &queue).await]);
+    for (id, result) in results {
+        complete(&held, &finished, result, "ROLLBACK").await.unwrap_err();
+        assert_eq!(waiting().await, 1, "{id}");
+    }
+}
+
+async fn job_is_removed_in_the_statement_of_its_outcome<P: Pool>() {
+    let Some(ledger) = Ledger::create().await else { return };
+    let (proxy, sent) = recording(ledger.schema.address()).await;
+    let Rig { inbox, .. } = Rig::<P>::new(&ledger, &proxy.address).await;
+    let jobs = Jobs::builder(inbox.clone(), "jobs").build().unwrap();
+    jobs.enqueue_all(["a", "b", "c"].map(|id| Job::new(id, ""))).await.unwrap();
+    run_until_empty(&inbox, jobs.worker().build_in_tx(inbox.clone(), ledger.clone()).unwrap()).await;
+    assert_eq!(ledger.commits().await, ["a", "b", "c"]);
+
+    let sent = String::from_utf8_lossy(&sent.lock().unwrap()).into_owned();
+    // A zero byte ends the text of each statement, and sqlx sends a prepared statement's text once.
+    let removals = sent.split('\0').filter(|text| text.contains("queue_attach("));
+    assert_eq!(Vec::from_iter(removals.map(|text| text.contains("settle("))), [true]);
 }
 
 async fn lost_reply_is_a_retryable_error_and_keeps_the_key_counted<P: Pool>() {

@@ -17,7 +17,7 @@ use crate::flow::reports::ended_tx;
 use crate::flow::{Flow, IsolationPermit, Lease};
 use crate::handler::{Commit, HeldClaim, TxGuards};
 use crate::names;
-use crate::store::queue::QueueChanges;
+use crate::store::queue::{EntryLocation, QueueChanges, QueueName};
 use crate::store::single_write::{Begin, Finish, Finished};
 use crate::store::transactional::TxAnswer;
 use crate::store::tx_capacity::TxSlot;
@@ -74,7 +74,8 @@ async fn send(
     mut slot: Option<TxSlot>,
     contents: Contents<'_>,
 ) -> Result<CommitResult, Unsettled> {
-    let Contents { first, mut completed, queue_changes, unused, next } = contents;
+    let Contents { first, mut completed, mut queue_changes, unused, next } = contents;
+    let finished = take_finished(first, &mut queue_changes);
     attach(flow, &mut *tx, queue_changes, first.is_provisional().then(|| first.claim())).await?;
     let has_claim = first.is_enforced() || first.remaining().is_some();
     // The next handler counts as started, or holds a lock, so it must not have to wait for a permit.
@@ -113,7 +114,7 @@ async fn send(
             [SettleRequest { claim, verb: Transition::Complete { result }, .. }]
                 if ahead.is_none() && unused.is_empty() =>
             {
-                match tx.commit(claim, result.clone()).await? {
+                match tx.commit(claim, result.clone(), finished).await? {
                     TxAnswer::Settled(SettleAnswer::Applied(_)) => true,
                     TxAnswer::Settled(SettleAnswer::Refused(refusal)) => return Ok(Err(refusal)),
                     TxAnswer::Conflict => false,
@@ -124,7 +125,7 @@ async fn send(
                     Some(start) => completed.iter().cloned().chain([start]).collect(),
                     None => std::mem::take(&mut completed).into_owned(),
                 };
-                tx.commit_many(requests).await?
+                tx.commit_many(requests, finished).await?
             }
         };
         Ok::<_, StoreError>(Ok(is_committed))
@@ -153,6 +154,16 @@ async fn send(
         drop(successor.and_then(|held| held.take_begun()));
     }
     Ok(CommitResult::Committed)
+}
+
+/// Takes the finished entries out of `all_changes`, if the commit of an ordinary claim can remove them. Outbox messages
+/// need a call of their own anyway, which then takes all the queue's locks in one order.
+fn take_finished(first: &Lease, all_changes: &mut Vec<QueueChanges>) -> Vec<(QueueName, EntryLocation)> {
+    let has_messages = all_changes.iter().any(|queue_changes| !queue_changes.entries.is_empty());
+    if has_messages || !first.is_enforced() || first.is_provisional() {
+        return Vec::new();
+    }
+    all_changes.drain(..).filter_map(|queue_changes| queue_changes.done).collect()
 }
 
 fn may_start_ahead(flow: &Flow, first: &Lease, next: &Lease, slot: Option<&TxSlot>) -> bool {

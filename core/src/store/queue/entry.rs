@@ -194,6 +194,13 @@ pub struct QueueChanges {
 }
 
 impl QueueChanges {
+    /// Not part of the public API. Returns the changes that only remove the `finished` entries.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn __private_removals(finished: Vec<(QueueName, EntryLocation)>) -> Vec<Self> {
+        finished.into_iter().map(|entry| Self { done: Some(entry), ..Self::default() }).collect()
+    }
+
     /// Returns whether there are no changes to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
