@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{Fence, SettleAnswer, SettleRequest, Token};
+use einmal::claim::{Fence, Record, SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
     History, InOrderQueue, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges,
@@ -447,6 +447,10 @@ impl QueueStore for PostgresStore {
         numbers: Vec<u64>,
     ) -> Result<Option<Vec<Option<Listed>>>> {
         by_number::read(self, queue, &numbers).await.map(Some)
+    }
+
+    async fn __private_read_records(&self, keys: &[&DedupKey]) -> Result<Option<Vec<Option<Record>>>> {
+        self.get_many(keys).await.map(Some)
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {

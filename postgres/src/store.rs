@@ -192,6 +192,7 @@ pub(crate) struct Statements {
     pub(crate) settle: String,
     pub(crate) commits: CommitStatements,
     get: String,
+    get_many: String,
     forget: String,
     force: String,
     expired_claims: String,
@@ -231,6 +232,10 @@ impl Statements {
             settle: preserve_commit_level(&call("settle", 12)),
             commits: CommitStatements::new(names),
             get: names.render(&format!("SELECT {COLUMNS}, {RECORD}, @@now() FROM @@records t WHERE t.key = $1")),
+            get_many: names.render(&format!(
+                "SELECT {COLUMNS}, {RECORD}, @@now(), t.key IS NOT NULL FROM unnest($1) WITH ORDINALITY i (key, place) \
+                 LEFT JOIN LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t ON true ORDER BY i.place"
+            )),
             forget: preserve_commit_level(&call("forget", 1)),
             force: preserve_commit_level(&call("force", 2)),
             expired_claims: names.render(&format!(
@@ -241,6 +246,16 @@ impl Statements {
             stats_with_size: stats("pg_total_relation_size('@@records')"),
         }
     }
+}
+
+fn record_and_time(key: &DedupKey, row: &Row) -> Result<(Record, Timestamp), StoreError> {
+    // Column 17, which follows the record's own columns, is the server's time.
+    let now = time(row.try_get(17).map_err(|_| unexpected_response())?);
+    Ok((record(row).ok_or_else(|| undecodable(key))?, now))
+}
+
+fn unless_expired((record, now): (Record, Timestamp)) -> Option<Record> {
+    (!record.is_expired(now)).then_some(record)
 }
 
 pub(crate) fn undecodable(key: &DedupKey) -> StoreError {
@@ -366,12 +381,22 @@ impl PostgresStore {
     /// Returns the record, even if it has expired, and the server's time.
     pub(crate) async fn read(&self, key: &DedupKey) -> Result<Option<(Record, Timestamp)>, StoreError> {
         let rows = self.rows(&self.inner.sql.get, &[(&key.encode(), Type::BYTEA)]).await?;
-        let Some(row) = rows.first() else { return Ok(None) };
-        // Column 17, which follows the record's own columns, is the server's time.
-        Ok(Some((
-            record(row).ok_or_else(|| undecodable(key))?,
-            time(row.try_get(17).map_err(|_| unexpected_response())?),
-        )))
+        rows.first().map(|row| record_and_time(key, row)).transpose()
+    }
+
+    /// Returns the record of each key unless it has expired, with one statement.
+    pub(crate) async fn get_many(&self, keys: &[&DedupKey]) -> Result<Vec<Option<Record>>, StoreError> {
+        let encoded: Vec<Vec<u8>> = keys.iter().map(|key| key.encode()).collect();
+        let rows = self.rows(&self.inner.sql.get_many, &[(&encoded, Type::BYTEA_ARRAY)]).await?;
+        if rows.len() != keys.len() {
+            return Err(unexpected_response());
+        }
+        let decode = |(key, row): (&&DedupKey, &Row)| -> Result<_, StoreError> {
+            let is_found: bool = row.try_get(18).map_err(|_| unexpected_response())?;
+            let found = is_found.then(|| record_and_time(key, row)).transpose()?;
+            Ok(found.and_then(unless_expired))
+        };
+        keys.iter().zip(&rows).map(decode).collect()
     }
 
     pub(crate) async fn rows(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, StoreError> {
@@ -419,7 +444,7 @@ impl DedupStore for PostgresStore {
     }
 
     async fn get(&self, key: &DedupKey) -> Result<Option<Record>, StoreError> {
-        Ok(self.read(key).await?.and_then(|(record, now)| (!record.is_expired(now)).then_some(record)))
+        Ok(self.read(key).await?.and_then(unless_expired))
     }
 
     async fn list_records(&self, query: RecordQuery) -> Result<RecordPage, StoreError> {

@@ -31,7 +31,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::claim::{Fence, SettleAnswer, SettleRequest, Token};
+use crate::claim::{Fence, Record, SettleAnswer, SettleRequest, Token};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
 
@@ -262,6 +262,16 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         numbers: Vec<u64>,
     ) -> Result<Option<Vec<Option<Listed>>>, StoreError> {
         self.read_dead_letters(queue, numbers).await
+    }
+
+    /// Works like [`get`](crate::DedupStore::get) for each of `keys`, in one call. Returns `None` if the store does not
+    /// support that, which is the default.
+    #[doc(hidden)]
+    async fn __private_read_records(
+        &self,
+        _keys: &[&DedupKey],
+    ) -> Result<Option<Vec<Option<Record>>>, StoreError> {
+        Ok(None)
     }
 
     /// Works like [`list`](Self::list) for waiting entries, and also returns how much of each entry's

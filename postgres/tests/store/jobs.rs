@@ -4,12 +4,17 @@ use std::time::Duration;
 
 use einmal::claim::{Phase, Token};
 use einmal::jobs::{Enqueued, Job, JobWorker, Jobs};
-use einmal::{DedupKey, DedupStore, MessageId, Policy, Scope, TransactionalStore};
+use einmal::operator::{Filter, Operator, RedriveOptions};
+use einmal::{
+    Context, DedupKey, DedupStore, DedupStoreExt, Failure, MessageId, Policy, Scope, TransactionalStore,
+};
+use einmal_postgres::PostgresStore;
 use tokio_util::sync::CancellationToken;
 
 use crate::common::drivers::{Driver, test_every_driver};
 use crate::common::ledger::{Ledger, Sql};
-use crate::common::{Schema, claim, until_row};
+use crate::common::proxy::recording;
+use crate::common::{Schema, WAIT_TIMEOUT, claim, request, until_row};
 
 const RETENTION: Duration = Duration::from_secs(36 * 3600);
 
@@ -199,4 +204,59 @@ async fn job_that_is_overdue_by_a_minute_has_an_age_unless_its_queue_is_held() {
     assert_eq!(minutes_overdue().await, Some(1));
     queue.join_pool(Token::random(), &entry(0).queue, minute).await.unwrap();
     assert_eq!(minutes_overdue().await, None);
+}
+
+#[tokio::test]
+async fn records_that_are_read_together_match_single_reads() {
+    let Some(schema) = Schema::create().await else { return };
+    let store = schema.store().await;
+    let expired = claim(&store, "expired").await;
+    store.complete(&expired, None).await.unwrap();
+    schema.advance(2 * expired.rules.retention).await;
+    store.complete(&claim(&store, "done").await, Some("result".into())).await.unwrap();
+    claim(&store, "running").await;
+
+    let keys = ["running", "absent", "done", "expired", "running"].map(|id| request(id).key);
+    let mut expected = Vec::new();
+    for key in &keys {
+        expected.push(store.get(key).await.unwrap());
+    }
+    assert_eq!(Vec::from_iter(expected.iter().map(Option::is_some)), [true, false, true, false, true]);
+    assert_eq!(
+        store.queue().unwrap().__private_read_records(&keys.each_ref()).await.unwrap(),
+        Some(expected)
+    );
+}
+
+#[tokio::test]
+async fn redrive_reads_the_records_of_its_dead_letters_together() {
+    let Some(schema) = Schema::create().await else { return };
+    let (proxy, sent) = recording(schema.address()).await;
+    let recorded = PostgresStore::connect(schema.config_at(&proxy.address).build().unwrap()).await.unwrap();
+    let operator = Operator::new(recorded);
+    let jobs = Jobs::builder(schema.store().await, "rejected").build().unwrap();
+    jobs.enqueue_all(["a", "b"].map(|id| Job::new(id, ""))).await.unwrap();
+    let reject = async |_: Context| Err::<(), _>(Failure::reject("no"));
+    let worker = jobs.worker().build(schema.store().await, reject).unwrap();
+    let stop = CancellationToken::new();
+    let select = async {
+        while operator.select(&Filter::default()).await.unwrap().len() < 2 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        stop.cancel();
+    };
+    let both = Box::pin(async { tokio::join!(worker.run(stop.clone()), select).0 });
+    tokio::time::timeout(WAIT_TIMEOUT, both).await.unwrap().unwrap();
+    let selection = operator.select(&Filter::default()).await.unwrap();
+    sent.lock().unwrap().clear();
+    operator.preview(&selection, &RedriveOptions::default()).await.unwrap();
+
+    // In an array parameter, only a length is between two keys.
+    let key =
+        |id: &str| DedupKey::new(Scope::new(jobs.name()).unwrap(), MessageId::new(id).unwrap()).encode();
+    let len = u32::try_from(key("a").len()).unwrap().to_be_bytes().to_vec();
+    let arrays =
+        [("a", "b"), ("b", "a")].map(|(first, second)| [key(first), len.clone(), key(second)].concat());
+    let sent = sent.lock().unwrap();
+    assert!(arrays.iter().any(|array| sent.windows(array.len()).any(|window| window == array.as_slice())));
 }

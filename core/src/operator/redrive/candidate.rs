@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::RedriveOptions;
 use super::identify::{Found, identify, unavailable, with_field_order};
 use super::log::LogEntry;
+use super::progress::MAX_IN_FLIGHT;
 use super::split::Split;
 use crate::claim::{Fence, Phase, Record};
 use crate::clock::Timestamp;
@@ -434,8 +435,22 @@ impl Candidate {
 
 impl Operator {
     pub(super) async fn records(&self, keys: Vec<&DedupKey>) -> Result<Vec<Option<Record>>, StoreError> {
+        let mut records = Vec::with_capacity(keys.len());
+        // A record can contain a large result, so the size of a response is limited.
+        for keys in keys.chunks(MAX_IN_FLIGHT) {
+            records.extend(self.read_records(keys).await?);
+        }
+        Ok(records)
+    }
+
+    /// Uses one call if the store can. A redrive polls all its open records, and a call for each would take the store's
+    /// connections from the messages that it is waiting for.
+    async fn read_records(&self, keys: &[&DedupKey]) -> Result<Vec<Option<Record>>, StoreError> {
+        if let Some(records) = self.call(self.queue()?.__private_read_records(keys)).await? {
+            return Ok(records);
+        }
         let mut calls = Vec::new();
-        for key in keys {
+        for &key in keys {
             calls.push(self.call(self.store.get(key)));
         }
         join_calls(calls).await
