@@ -142,7 +142,7 @@ pub(crate) struct TxState {
 impl Flow {
     /// Returns whether the next attempt must learn of an interrupted run, because `recover` or `OnUnknown::Park` is
     /// set.
-    fn recovers(&self) -> bool {
+    pub(crate) fn recovers(&self) -> bool {
         self.leases.tracks_interruptions
     }
 }

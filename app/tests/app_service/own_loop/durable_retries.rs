@@ -1,9 +1,11 @@
 //! A loop whose failing messages wait in the store.
 
 use einmal_app::einmal::outbox::Bound;
-use einmal_app::{CircuitBreaker, Delivery, DurableRetries, Lanes, PauseSwitch, Position, Processor};
+use einmal_app::{
+    CircuitBreaker, Delivery, DurableRetries, Lanes, OnUnknown, PauseSwitch, Policy, Position, Processor,
+};
 use einmal_services::wait::until;
-use einmal_testkit::Method;
+use einmal_testkit::{Fault, Method};
 use tokio::time::{sleep, timeout};
 
 use super::{Behaviour, Loop, POLL_INTERVAL, Rig, SECOND};
@@ -96,6 +98,40 @@ async fn key_that_another_replica_has_blocked_is_held_when_the_partition_returns
         futures_util::future::join_all(calls).await;
         rig.assert_held(&["first", "second"]).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_is_claimed_while_its_key_is_read_unless_an_interruption_would_park_it() {
+    for (on_unknown, early_claims) in [(OnUnknown::RunAgain, 1), (OnUnknown::Park, 0)] {
+        let rig = Rig::new(Behaviour::Succeed);
+        let policy = Policy::builder().on_unknown(on_unknown).build().unwrap();
+        let (_running, ledger) = rig.start(|payments| durable(payments.policy(policy)));
+        pass(&ledger, in_log(0), "k", "first").await;
+        // The worker's periodic reads must not take the fault.
+        sleep(SECOND / 3).await;
+        let faults = rig.store.faults();
+        let claims = faults.calls(Method::ClaimMany);
+        faults.at(Method::Get, 1, Fault::HangBefore);
+        let mut call = Box::pin(ledger.process(message(in_log(1), "k", "second")));
+        timeout(SECOND / 10, &mut call).await.unwrap_err();
+        assert_eq!(faults.calls(Method::ClaimMany) - claims, early_claims, "{on_unknown:?}");
+        assert_eq!(rig.runs(), ["first"]);
+        faults.release();
+        timeout(POLL_INTERVAL, call).await.unwrap().unwrap();
+        assert_eq!(rig.runs(), ["first", "second"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_are_also_held_if_they_are_read_before_the_claim() {
+    let parking: Configure =
+        |payments| durable(payments.policy(Policy::builder().on_unknown(OnUnknown::Park).build().unwrap()));
+    let rig = Rig::new(Behaviour::FailBad);
+    let [(_first, ledger), (_second, replica)] = [rig.start(parking), rig.start(parking)];
+    pass(&ledger, in_log(0), "k", "early").await;
+    pass(&replica, in_log(1), "k", "bad").await;
+    pass(&ledger, in_log(2), "k", "first").await;
+    rig.assert_held(&["first"]).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,8 +3,9 @@
 //! The loop reports no rebalances or reconnects, so another replica may have blocked a key between any two messages.
 //! Loading all held keys that often would take longer the more keys are blocked.
 //!
-//! A single-write inbox asks concurrently with the claim, which saves a round trip. That claim is usually provisional,
-//! so it costs nothing to give it up if a key is blocked. Other stores ask first.
+//! The lookup runs concurrently with the claim, which saves a round trip. In the rare case that a key is blocked, the
+//! claim is released. A consumer with `recover` or `OnUnknown::Park` asks first, because a crash before that release
+//! would leave a message that never ran with an unknown effect.
 //!
 //! If messages wait in place, no replica blocks a key. Such a loop only loads the keys that an earlier
 //! deployment has left, as other consumers do.
@@ -28,7 +29,7 @@ impl InFlight {
 
     /// Returns whether it awaits a lookup that its claim need not wait for.
     pub(in crate::worker) fn looks_up_during_claim(&self) -> bool {
-        self.shared.flow.tx.single_write.is_some() && self.awaits_lookup()
+        !self.shared.flow.recovers() && self.awaits_lookup()
     }
 
     fn order_to_look_up(&self) -> Option<u64> {
