@@ -167,7 +167,7 @@ pub mod __private {
     pub use crate::jobs::decode::enqueue_events;
     pub use crate::jobs::failed_message::read_failed_message;
     pub use crate::jobs::hook::{dead_letter_hook, hooked_destination, with_dead_letter_hook};
-    pub use crate::jobs::intake::{declare_unattended, has_shared_store, warn_if_store_is_too_small};
+    pub use crate::jobs::intake::{declare_unattended, warn_if_store_is_too_small};
     pub use crate::logs::early::{retain_early_line, take_early_lines};
     pub use crate::logs::escape::escaped;
     pub use crate::logs::has_subscriber;

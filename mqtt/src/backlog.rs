@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use einmal::jobs::JobIntake;
-use einmal::outbox::Bound;
 use einmal::worker::{IssueKind, IssueText};
 use einmal::{Backoff, Delivery, Unsettled};
 use rumqttc::QoS;
@@ -16,9 +15,7 @@ pub(crate) const MAX_BYTES: u32 = 4 << 20;
 /// The estimated memory of a message without its content.
 const MESSAGE_BYTES: usize = 512;
 /// A store checks its limits before a write, so a large write could exceed them by much.
-const SMALL_WRITE_BYTES: usize = 512 << 10;
-/// A write to a shared store may have one of this many parts of the queue's bound.
-const PARTS_OF_BOUND: u64 = 256;
+const MAX_WRITE_BYTES: usize = 512 << 10;
 const MAX_WRITE_MESSAGES: usize = 1024;
 /// Keeps the health issue steady while a store drains slowly at its limit.
 const HEALTHY_AFTER: Duration = Duration::from_secs(2);
@@ -53,11 +50,9 @@ pub(crate) type Entry = (Received, OwnedSemaphorePermit);
 /// Runs until the channel is closed, or an error is fatal.
 pub(crate) async fn store(
     intake: &JobIntake,
-    bound: Bound,
     mut received: UnboundedReceiver<Entry>,
 ) -> Result<(), Unsettled> {
     let issue = intake.worker().health().issue(IssueKind::MqttBacklog);
-    let max_bytes = max_write_bytes(einmal::__private::has_shared_store(intake), bound);
     let mut waiting = Vec::new();
     let mut limit = MAX_WRITE_MESSAGES;
     let mut failures = 0_u32;
@@ -77,7 +72,7 @@ pub(crate) async fn store(
                 }
             }
         }
-        match write(intake, waiting.get(..limit).unwrap_or(&waiting), max_bytes).await {
+        match write(intake, waiting.get(..limit).unwrap_or(&waiting)).await {
             Ok(count) => {
                 for (message, _permit) in waiting.drain(..count) {
                     let _ = message.acks.send(message.receipt);
@@ -97,16 +92,8 @@ pub(crate) async fn store(
     }
 }
 
-/// Writes run one at a time to keep the order, so their size limits the rate at which a server takes large messages.
-fn max_write_bytes(is_shared: bool, bound: Bound) -> usize {
-    if !is_shared {
-        return SMALL_WRITE_BYTES;
-    }
-    usize::try_from(bound.bytes / PARTS_OF_BOUND).unwrap_or(usize::MAX).max(SMALL_WRITE_BYTES)
-}
-
 /// Stores the first of `entries` in one write, and returns their number.
-async fn write(intake: &JobIntake, entries: &[Entry], max_bytes: usize) -> Result<usize, Unsettled> {
+async fn write(intake: &JobIntake, entries: &[Entry]) -> Result<usize, Unsettled> {
     let mut deliveries = Vec::new();
     let mut bytes = 0;
     let mut count = 0;
@@ -116,24 +103,11 @@ async fn write(intake: &JobIntake, entries: &[Entry], max_bytes: usize) -> Resul
             Action::Reject(problem) if count == 0 => {
                 return intake.reject(delivery.clone(), problem).await.map(|()| 1);
             }
-            Action::Accept if count == 0 || bytes <= max_bytes => deliveries.push(delivery.clone()),
+            Action::Accept if count == 0 || bytes <= MAX_WRITE_BYTES => deliveries.push(delivery.clone()),
             Action::Skip => {}
             _ => break,
         }
         count += 1;
     }
     intake.accept(&deliveries).await.map(|()| count)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_write_takes_the_whole_backlog_only_on_a_shared_store_with_a_large_bound() {
-        let small = Bound { bytes: 16 << 20, ..Bound::default() };
-        assert!(max_write_bytes(true, Bound::default()) >= MAX_BYTES as usize);
-        assert_eq!(max_write_bytes(true, small), SMALL_WRITE_BYTES);
-        assert_eq!(max_write_bytes(false, Bound::default()), SMALL_WRITE_BYTES);
-    }
 }

@@ -121,7 +121,7 @@ impl MqttWorker {
                 biased;
                 () = subscribing => Ok(()),
                 () = self.trim_dead_letters() => Ok(()),
-                stored = backlog::store(&self.intake, self.config.bound, receiver) => {
+                stored = backlog::store(&self.intake, receiver) => {
                     stored.inspect_err(|error| self.health().fatal(error.to_string()))
                 }
             }

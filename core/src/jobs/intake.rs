@@ -324,12 +324,6 @@ pub fn declare_unattended(intake: &JobIntake) {
     intake.worker.jobs().shared.store.local_state().into_iter().for_each(LocalState::set_unattended);
 }
 
-/// For an adapter that sizes its writes: returns whether the store is a server, on which each write costs a round trip.
-#[must_use]
-pub fn has_shared_store(intake: &JobIntake) -> bool {
-    intake.worker.jobs().shared.store.capabilities().shared
-}
-
 /// For an adapter with the setting `max_payload`: warns if that admits messages which are too large for the store.
 pub fn warn_if_store_is_too_small(intake: &JobIntake, max_payload: usize) {
     let (Some(max_bytes), max_payload) = (intake.max_bytes(), max_payload as u64) else { return };
