@@ -63,14 +63,11 @@ pub(crate) const LONG_SUITE_FEATURES: &str =
 
 /// Selects a build of librdkafka without TLS, SASL and zstd. It leaves out the packages that enable `einmal-app/kafka`,
 /// which includes zstd. The other features let it share `core` with the build that has `ALL_CLIENT_FEATURES`.
-pub(crate) const WITHOUT_C_LIBRARIES: [&str; 11] = [
+pub(crate) const WITHOUT_C_LIBRARIES: [&str; 8] = [
     "--exclude=einmal-bench-smoke",
     "--exclude=einmal-cli",
-    "--exclude=einmal-examples",
     "--exclude=example-*",
-    "--exclude=einmal-orders",
-    "--exclude=einmal-service-example",
-    "--exclude=einmal-sqlx-example",
+    "--exclude=einmal-manual-tests",
     "--exclude=einmal-tests",
     "--features=einmal-postgres/tls,einmal-postgres/sqlx-0_8,einmal-postgres/sqlx-0_9,einmal-kafka/schema-registry",
     "--features=einmal-client-tests/sqlx-0_9,einmal-app/actix-web",

@@ -9,6 +9,7 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::examples::short_examples;
 use crate::{read, root};
 
 /// The steps that [`copy`] follows. Change the two together.
@@ -58,11 +59,7 @@ fn copy_of_each_example_has_its_modules_and_finds_the_checkout() {
     let index = read(&root().join("examples/README.md"));
     assert!(index.contains(RECIPE), "examples/README.md has another recipe than this test");
     let parent = folder_with_checkout();
-    let entries = fs::read_dir(root().join("examples")).unwrap().map(Result::unwrap);
-    let examples: Vec<_> = entries.filter(|entry| entry.path().join("src/main.rs").exists()).collect();
-    assert!(examples.len() >= 10);
-    for entry in examples {
-        let example = entry.file_name().into_string().unwrap();
+    for example in short_examples() {
         let project = copy(&example, parent.path());
         assert_eq!(resolve_modules(&project), Ok(()), "{example}");
 

@@ -30,6 +30,9 @@ const NEEDS: [(&str, &str, &str); 21] = [
     ("tokio::signal", "tokio", "signal"),
 ];
 
+/// These are read and run in the checkout, so they have no header of dependencies and no limit on their length.
+const LARGER_PROGRAMS: [&str; 5] = ["amqp_worker", "edge", "kafka_worker", "quickstart", "saas"];
+
 struct Example {
     folder: String,
     manifest: String,
@@ -46,12 +49,18 @@ fn example(folder: &str) -> Example {
     Example { folder: folder.to_owned(), manifest, dependencies, code: code.to_owned() }
 }
 
-fn examples() -> Vec<Example> {
+/// Returns the folders of the examples that readers copy.
+pub(crate) fn short_examples() -> Vec<String> {
     let entries = std::fs::read_dir(root().join("examples")).unwrap().map(Result::unwrap);
     let programs = entries.filter(|entry| entry.path().join("src/main.rs").exists());
-    let all: Vec<_> = programs.map(|entry| example(entry.file_name().to_str().unwrap())).collect();
-    assert!(all.len() >= 10);
-    all
+    let folders = programs.map(|entry| entry.file_name().into_string().unwrap());
+    let short: Vec<_> = folders.filter(|folder| !LARGER_PROGRAMS.contains(&folder.as_str())).collect();
+    assert!(short.len() >= 10);
+    short
+}
+
+fn examples() -> Vec<Example> {
+    short_examples().iter().map(|folder| example(folder)).collect()
 }
 
 fn is_recipe(folder: &str) -> bool {
@@ -110,6 +119,14 @@ fn each_example_is_a_short_program_with_a_command_in_the_index() {
             index.lines().any(|row| row.contains(&link) && row.contains(&command)),
             "the index lacks {command}"
         );
+    }
+}
+
+#[test]
+fn index_links_each_larger_program() {
+    let index = read(&root().join("examples/README.md"));
+    for folder in LARGER_PROGRAMS {
+        assert!(index.contains(&format!("({folder}/src/main.rs)")), "the index lacks {folder}");
     }
 }
 

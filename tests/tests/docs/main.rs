@@ -86,7 +86,7 @@ fn every_relative_link_resolves() {
 #[test]
 fn every_page_is_in_the_index_and_compiled() {
     let index = read(&root().join("docs/README.md"));
-    let examples_source = read(&root().join("examples/more/src/lib.rs"));
+    let compiled_pages = read(&root().join("tests/manual/src/lib.rs"));
     for page in manual() {
         let path = page.strip_prefix(root()).unwrap().display();
         let is_ignored = |line: &str| line.starts_with("```") && line.contains("ignore");
@@ -94,8 +94,8 @@ fn every_page_is_in_the_index_and_compiled() {
         let link = format!("({})", page.strip_prefix(root().join("docs")).unwrap().display());
         assert!(link == "(README.md)" || index.contains(&link), "docs/README.md does not name {path}");
         assert!(
-            examples_source.contains(&format!("/{path}\"")),
-            "examples/more/src/lib.rs does not compile {path}"
+            compiled_pages.contains(&format!("/{path}\"")),
+            "tests/manual/src/lib.rs does not compile {path}"
         );
     }
 }

@@ -20,8 +20,10 @@ const LAST_RELEASE: &str = "tests/released/last-release.txt";
 const BREAKS: &str = "tests/released/breaks";
 /// What is taken from the release.
 const RELEASED_PATHS: [&str; 3] = ["README.md", "docs", "examples"];
-/// The listings become one example of the package whose doc tests they were, because it has their dependencies.
-const LISTINGS: &str = "examples/more/examples/listings";
+/// The package that is written for the listings, which become its one example.
+const LISTINGS: &str = "examples/listings";
+/// Compiles today's listings, so it has the dependencies for the release's too.
+const MANUAL_MANIFEST: &str = "tests/manual/Cargo.toml";
 
 pub(crate) fn check(root: &Path) -> Result<()> {
     let copy = Metadata::read(root)?.target_directory.join("released/programs");
@@ -49,10 +51,11 @@ fn prepare(root: &Path, copy: &Path) -> Result<Vec<String>> {
     let (version, commit) =
         release.trim().split_once(' ').with_context(|| format!("{LAST_RELEASE} must be `VERSION COMMIT`"))?;
     unpack(root, commit, copy)?;
-    let examples = relabel_examples(copy, version)?;
+    let mut examples = relabel_examples(copy, version)?;
     apply_breaks(root, version, copy)?;
-    write_listings(copy)?;
-    add_current_workspace(root, copy, &examples)?;
+    write_listings(root, copy)?;
+    examples.push(LISTINGS.into());
+    add_current_workspace(root, commit, copy, &examples)?;
 
     let released = copy.canonicalize()?.join("examples");
     let targets = Metadata::read(copy)?.packages.into_iter().flat_map(|package| package.targets);
@@ -113,9 +116,14 @@ fn check_upgrade_step(patch: &str, changelog: &str, version: &str) -> Result<()>
     Ok(())
 }
 
-fn write_listings(copy: &Path) -> Result<()> {
-    let folder = copy.join(LISTINGS);
+fn write_listings(root: &Path, copy: &Path) -> Result<()> {
+    let package = copy.join(LISTINGS);
+    let folder = package.join("examples/listings");
     fs::create_dir_all(&folder)?;
+    let manifest = listings_manifest(&read(&root.join(MANUAL_MANIFEST))?);
+    let manifest = manifest.with_context(|| format!("{MANUAL_MANIFEST} has no dependencies"))?;
+    fs::write(package.join("Cargo.toml"), manifest)?;
+
     let mut main = "#![allow(warnings)]\nfn main() {}\n".to_owned();
     let pages = [copy.join("README.md")].into_iter().chain(files(&copy.join("docs"), "md")?);
     for (number, page) in pages.enumerate() {
@@ -126,8 +134,14 @@ fn write_listings(copy: &Path) -> Result<()> {
     Ok(fs::write(folder.join("main.rs"), main)?)
 }
 
+/// Returns a manifest with the dependencies of the manifest `manual`, and without its targets.
+fn listings_manifest(manual: &str) -> Option<String> {
+    let dependencies = manual.get(manual.find("\n[dependencies]\n")?..)?;
+    Some(format!("[package]\nname = \"listings\"\nedition.workspace = true\n{dependencies}"))
+}
+
 /// Links today's crates into `copy`, and makes the released `examples` members beside them.
-fn add_current_workspace(root: &Path, copy: &Path, examples: &[PathBuf]) -> Result<()> {
+fn add_current_workspace(root: &Path, commit: &str, copy: &Path, examples: &[PathBuf]) -> Result<()> {
     for entry in fs::read_dir(root)? {
         let folder = entry?.path();
         if folder.join("Cargo.toml").exists() {
@@ -136,7 +150,9 @@ fn add_current_workspace(root: &Path, copy: &Path, examples: &[PathBuf]) -> Resu
     }
     fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
     let manifest = replace_examples(&read(&root.join("Cargo.toml"))?, examples);
-    Ok(fs::write(copy.join("Cargo.toml"), manifest.context("Cargo.toml has no list of members")?)?)
+    let manifest = manifest.context("Cargo.toml has no list of members")?;
+    let released = capture(git(root).arg("show").arg(format!("{commit}:Cargo.toml")))?;
+    Ok(fs::write(copy.join("Cargo.toml"), replace_example_libraries(&manifest, &released))?)
 }
 
 fn replace_examples(manifest: &str, examples: &[PathBuf]) -> Option<String> {
@@ -146,6 +162,19 @@ fn replace_examples(manifest: &str, examples: &[PathBuf]) -> Option<String> {
     let others = current.filter(|member| !member.starts_with("examples"));
     let members: Vec<_> = others.chain(examples.iter().map(PathBuf::as_path)).collect();
     Some(format!("{before}\nmembers = {members:?}{after}"))
+}
+
+/// Replaces the workspace's dependencies on packages under `examples` with those of the `released` manifest.
+fn replace_example_libraries(manifest: &str, released: &str) -> String {
+    let is_example = |line: &&str| line.contains("path = \"examples/");
+    let mut lines = Vec::new();
+    for line in manifest.lines().filter(|line| !is_example(line)) {
+        lines.push(line);
+        if line == "[workspace.dependencies]" {
+            lines.extend(released.lines().filter(is_example));
+        }
+    }
+    lines.join("\n")
 }
 
 /// Returns the files under `folder` that have this extension, sorted by name.
@@ -195,5 +224,23 @@ mod tests {
             replace_examples(manifest, &["examples/old".into()]).unwrap(),
             "[workspace]\nmembers = [\"core\", \"examples/old\"]\ndefault-members = [\"core\"]"
         );
+    }
+
+    #[test]
+    fn released_examples_find_their_libraries_in_the_released_folders() {
+        let manifest = |core: &str, library: &str| {
+            format!("[workspace.dependencies]\nshared = {{ path = {library:?} }}\ncore = {core:?}")
+        };
+        assert_eq!(
+            replace_example_libraries(&manifest("2", "examples/new"), &manifest("1", "examples/old")),
+            manifest("2", "examples/old")
+        );
+    }
+
+    #[test]
+    fn listings_get_the_dependencies_of_the_manual_but_not_its_programs() {
+        let dependencies = "\n[dependencies]\na = \"1\"\n[dev-dependencies]\nb = \"1\"\n";
+        let manifest = listings_manifest(&format!("[[bin]]\nname = \"tutorial\"{dependencies}")).unwrap();
+        assert!(manifest.ends_with(dependencies) && !manifest.contains("tutorial"), "{manifest}");
     }
 }

@@ -90,7 +90,7 @@ pub(super) fn run(root: &Path) -> Result<()> {
     if !found.is_empty() {
         bail!("core depends on {}", found.join(", "));
     }
-    let quickstart = ["tree", "-p=einmal-examples", "--no-default-features", "-e=normal", "--prefix=none"];
+    let quickstart = ["tree", "-p=einmal-quickstart", "-e=normal", "--prefix=none"];
     check_first_build(
         "the quickstart",
         &capture(cargo(root).args(quickstart))?,

@@ -1,4 +1,4 @@
-//! The README's program with one line changed. `examples/more/service` runs it unchanged, on Kafka.
+//! The README's program with one line changed. `tests/manual` runs it unchanged, on Kafka.
 
 use std::fs::File;
 use std::process::{Child, Command};
@@ -64,7 +64,7 @@ fn assert_sends_one_receipt<B: Broker>(main: fn() -> anyhow::Result<()>) {
         return main().unwrap();
     }
     // The program has a fixed port and fixed queues, so only one may run at a time.
-    let lock = File::create(std::env::temp_dir().join("einmal-service-example.lock")).unwrap();
+    let lock = File::create(std::env::temp_dir().join("einmal-minimal-example.lock")).unwrap();
     lock.lock().unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let Some(broker) = B::start().await else { return };
