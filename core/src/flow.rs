@@ -44,7 +44,7 @@ use crate::message::identify::Identifier;
 use crate::mode::ModeSwitch;
 use crate::outbox::OutboxMonitor;
 use crate::policy::Policy;
-use crate::store::local::origins::Tracker;
+use crate::process_state::origins::Tracker;
 use crate::store::queue::QueueName;
 use crate::store::tx_capacity::{TxCapacity, TxShare};
 

@@ -125,6 +125,7 @@ mod scheduler;
 mod unwind;
 
 // Storage
+mod process_state;
 pub mod store;
 
 // Processing
@@ -207,6 +208,10 @@ pub mod __private {
     pub use crate::operator::scope_names::find_scope;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
+    pub use crate::process_state::closing::StoreUsers;
+    pub use crate::process_state::endpoints::{Endpoint, EndpointReport};
+    pub use crate::process_state::hazards::{check_confirmed, confirm};
+    pub use crate::process_state::restores::report_database_identity;
     pub use crate::settings::{
         ask_for_order, clock_of, discard_dead_letters, for_harness, ignore_ordering_key,
         warn_if_offsets_are_needed,
@@ -215,10 +220,6 @@ pub mod __private {
     pub use crate::store::embedded::config::with_test_format;
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::offline::rewrite_store;
-    pub use crate::store::local::closing::StoreUsers;
-    pub use crate::store::local::endpoints::{Endpoint, EndpointReport};
-    pub use crate::store::local::hazards::{check_confirmed, confirm};
-    pub use crate::store::local::restores::report_database_identity;
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{build_worker, orders_by_field, orders_by_key};

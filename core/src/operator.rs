@@ -80,7 +80,7 @@ use crate::store::DedupStore;
 use crate::store::queue::QueueStore;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 
-pub use crate::store::local::projection::Projection;
+pub use crate::process_state::projection::Projection;
 pub use audit::{Actor, AuditEntry};
 pub use collect::{Collected, Reading};
 pub use content::ContentFilter;

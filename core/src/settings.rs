@@ -26,9 +26,9 @@ use crate::message::order_field::OrderField;
 use crate::mode::ModeSwitch;
 use crate::outbox::{Outbox, OutboxMonitor};
 use crate::policy::{OnLate, OnUnknown, Policy};
+use crate::process_state::TrackedStore;
+use crate::process_state::origins::{Sources, Tracker};
 use crate::store::DedupStore;
-use crate::store::local::TrackedStore;
-use crate::store::local::origins::{Sources, Tracker};
 use crate::store::queue::QueueName;
 use crate::store::system_tables::consumer_queue;
 

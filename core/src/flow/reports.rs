@@ -19,7 +19,7 @@ use super::outcome::deferral::Outage;
 use crate::clock::Clock;
 use crate::metric::Metric;
 use crate::names;
-use crate::store::local::endpoints::Endpoint;
+use crate::process_state::endpoints::Endpoint;
 
 /// The state behind a flow's health issues, logs, metrics and spans.
 #[derive(Debug)]

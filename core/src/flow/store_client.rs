@@ -11,7 +11,7 @@ use crate::error::{StoreError, timeout_error};
 use crate::logs::repeats::Repeats;
 use crate::message::id::DedupKey;
 use crate::names;
-use crate::store::local::TrackedStore;
+use crate::process_state::TrackedStore;
 use crate::store::missing_response;
 use crate::store::queue::QueueChanges;
 use crate::store::timed::TimedStore;

@@ -12,9 +12,9 @@ use crate::message::id::{MAX_LEN, Scope};
 use crate::mode::ModeSwitch;
 use crate::outbox::{Bound, FillLevel, MAX_DELAY, Outbox, OutboxMonitor};
 use crate::policy::Policy;
+use crate::process_state::TrackedStore;
+use crate::process_state::origins::Tracker;
 use crate::store::DedupStore;
-use crate::store::local::TrackedStore;
-use crate::store::local::origins::Tracker;
 use crate::store::queue::QueueName;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 

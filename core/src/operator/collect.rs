@@ -13,8 +13,8 @@ use crate::error::StoreError;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::format::{EVENT_HEADER, ORDERING_KEY_HEADER};
 use crate::message::id::{MessageId, Scope};
+use crate::process_state::origins::StoredFeeds;
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
-use crate::store::local::origins::StoredFeeds;
 use crate::store::queue::QueueName;
 use crate::store::system_tables::{consumer_queue, encoding_error};
 

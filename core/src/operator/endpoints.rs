@@ -11,7 +11,7 @@ use crate::flow::Flow;
 use crate::idempotent::Idempotent;
 use crate::idempotent::erased::ErasedIdempotent;
 use crate::message::id::Scope;
-use crate::store::local::endpoints::{Endpoint, EndpointReport, REPORTS};
+use crate::process_state::endpoints::{Endpoint, EndpointReport, REPORTS};
 
 /// Reports the failures of a webhook in `wait` mode, in the same health cell as its unusable messages.
 pub fn monitor_webhook(idempotent: &ErasedIdempotent) {

@@ -9,7 +9,7 @@ use super::{Actor, Operator, Result, Task};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::message::id::Scope;
-use crate::store::local::origins::StoredFeeds;
+use crate::process_state::origins::StoredFeeds;
 use crate::store::{ExpireRequest, ExpiredPage};
 
 /// How often, and at which interval, a step is retried, so that a lock timeout does not end a long scan.

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use super::{Operator, Projection, Result};
 use crate::message::id::Scope;
+use crate::process_state::growth::read_projection;
 use crate::store::Capabilities;
-use crate::store::local::growth::read_projection;
 use crate::store::queue::Counts;
 use crate::store::system_tables::{archive_queue, find, is_internal, is_queue_of};
 

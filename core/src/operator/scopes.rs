@@ -2,7 +2,7 @@
 
 use super::{Operator, Result};
 use crate::check::Finding;
-use crate::store::local::origins::StoredFeeds;
+use crate::process_state::origins::StoredFeeds;
 
 impl Operator {
     /// Checks whether `scope` is new on a topic or queue that another scope has consumed within its retention.

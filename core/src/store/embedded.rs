@@ -189,7 +189,7 @@ impl<E: Engine> EmbeddedStore<E> {
         let handle = StoreHandle {
             #[cfg(unix)]
             socket: std::sync::OnceLock::new(),
-            local: LocalState::default().with_disk(super::local::DiskInfo {
+            local: LocalState::default().with_disk(crate::process_state::DiskInfo {
                 max_bytes: shared.base.max_bytes,
                 is_volatile: check_file_system(&shared.base.path).severity == crate::check::Severity::Warning,
             }),

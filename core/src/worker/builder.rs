@@ -31,9 +31,9 @@ use crate::message::order_field::OrderField;
 use crate::mode::ModeSwitch;
 use crate::outbox::Outbox;
 use crate::policy::Policy;
+use crate::process_state::hazards::confirm;
 use crate::settings::Settings;
 use crate::store::DedupStore;
-use crate::store::local::hazards::confirm;
 use crate::store::transactional::TransactionalStore;
 
 use super::{DurableRetries, Lanes, Limits, Worker, WorkerConfig};

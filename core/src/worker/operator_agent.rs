@@ -1,6 +1,6 @@
 //! The worker's side of the [operator](crate::operator) tools.
 //!
-//! The agent acts on the process's [poll](crate::store::local::poll) of the store. It applies an operator's pause,
+//! The agent acts on the process's [poll](crate::process_state::poll) of the store. It applies an operator's pause,
 //! reports the worker's status while an operator watches, records the history, executes redrives, and feeds stored and
 //! redriven messages to the worker. While the worker is idle and nobody watches, it writes nothing.
 
@@ -28,8 +28,8 @@ use crate::operator::index::Upkeep;
 use crate::operator::originals::OriginalSweep;
 use crate::operator::{Operator, RetryCounts, pause};
 use crate::outbox::FillLevel;
+use crate::process_state::poll::{Poller, Snapshot};
 use crate::store::lease_holder::LeaseHolder;
-use crate::store::local::poll::{Poller, Snapshot};
 use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
 use crate::worker::Shared;

@@ -26,7 +26,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "model",
         &["claim", "connect", "dead_letter", "message", "mode", "outcome", "policy", "scheduler", "unwind"],
     ),
-    ("storage", &["store"]),
+    ("storage", &["process_state", "store"]),
     ("processing", &["defaults", "flow", "handler", "idempotent", "outbox", "queue_format", "settings"]),
     ("operations", &["operator"]),
     ("runtime", &["jobs", "relay", "worker"]),

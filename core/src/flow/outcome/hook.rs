@@ -13,7 +13,7 @@ use crate::error::{InvalidSetting, StoreError};
 use crate::flow::Flow;
 use crate::message::id::Scope;
 use crate::outcome::FailReason;
-use crate::store::local::TrackedStore;
+use crate::process_state::TrackedStore;
 use crate::store::queue::QueueName;
 
 /// The job queue that gets a job for each dead letter. This is a trait because job queues are in a higher layer.

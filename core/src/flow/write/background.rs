@@ -13,7 +13,7 @@ use super::writer::{WaitLimit, Writer, WriterEntry};
 use crate::claim::Transition;
 use crate::flow::disposition::Unsettled;
 use crate::flow::{Completion, Flow, Lease, Order, Write};
-use crate::store::local::writes::InBacklog;
+use crate::process_state::writes::InBacklog;
 use crate::store::queue::QueueChanges;
 use crate::task;
 

@@ -21,7 +21,7 @@ use crate::flow::{Flow, Lease, Order, Write, modes};
 use crate::logs::repeats::log_repeated;
 use crate::message::id::DedupKey;
 use crate::policy::Backoff;
-use crate::store::local::writes::Retrying;
+use crate::process_state::writes::Retrying;
 use crate::store::queue::{self, QueueChanges};
 
 const RETRY_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(20), Duration::from_secs(1));

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
 use crate::health::IssueKind;
-use crate::store::local::origins::StoredFeeds;
+use crate::process_state::origins::StoredFeeds;
 use crate::store::positions::LogPosition;
 use crate::store::system_tables::Table;
 use crate::store::timed::TimedStore;

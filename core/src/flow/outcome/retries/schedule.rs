@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use super::recent::RecentFailures;
 use crate::clock::{Clock, jittered, timeout};
 use crate::flow::Message;
-use crate::store::local::poll::POLL_INTERVAL;
+use crate::process_state::poll::POLL_INTERVAL;
 use crate::store::queue::History;
 
 /// Later and further due times are found by polling.

@@ -42,6 +42,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::health::HealthCell;
+use crate::store::originals;
 use crate::store::queue::QueueName;
 use crate::store::timeline::Timeline;
 use key_table::Keys;
@@ -53,7 +54,7 @@ pub(crate) use tracked_store::TrackedStore;
 /// records.
 ///
 /// A store creates one when it is opened, shares it among its clones, and returns it from
-/// [`DedupStore::local_state`](super::DedupStore::local_state).
+/// [`DedupStore::local_state`](crate::store::DedupStore::local_state).
 #[derive(Clone, Default)]
 pub struct LocalState(Arc<State>);
 
@@ -77,7 +78,7 @@ struct State {
     hazards: Mutex<hazards::Knowledge>,
     restore_check: restores::RestoreCheck,
     endpoints: endpoints::Endpoints,
-    originals: AssertUnwindSafe<super::originals::Cache>,
+    originals: AssertUnwindSafe<originals::Cache>,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,
     workers: Mutex<HashMap<QueueName, Arc<()>>>,
     stopped_workers: Mutex<HashMap<QueueName, Arc<AtomicBool>>>,
@@ -137,7 +138,7 @@ impl LocalState {
         self.0.dead_letter_filter.get_or_init(|| filter);
     }
 
-    pub(crate) fn originals(&self) -> &super::originals::Cache {
+    pub(crate) fn originals(&self) -> &originals::Cache {
         &self.0.originals
     }
 

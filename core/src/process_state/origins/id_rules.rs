@@ -16,8 +16,8 @@ use crate::check::hazard::{Hazard, HazardKind};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
 use crate::message::identify::IdRule;
-use crate::store::LocalState;
-use crate::store::local::hazards::{CheckError, check_confirmed};
+use crate::process_state::LocalState;
+use crate::process_state::hazards::{CheckError, check_confirmed};
 use crate::store::system_tables::Table;
 use crate::store::timed::TimedStore;
 

@@ -12,7 +12,7 @@ use super::registry::{Exchange, Registry};
 use super::renames::StoredFeeds;
 use crate::clock::Clock;
 use crate::error::StoreError;
-use crate::store::local::{LocalState, TrackedStore};
+use crate::process_state::{LocalState, TrackedStore};
 use crate::store::system_tables::Table;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 use crate::task;

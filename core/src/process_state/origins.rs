@@ -31,7 +31,7 @@ use crate::message::id::Scope;
 use crate::message::identify::IdRule;
 use crate::message::origin::Origin;
 use crate::mode::ModeSwitch;
-use crate::store::local::TrackedStore;
+use crate::process_state::TrackedStore;
 
 /// The maximum number of feeds that one tracker records. Further feeds are ignored.
 const MAX_FEEDS: usize = 1024;
