@@ -145,6 +145,7 @@ pub mod operator;
 pub mod jobs;
 pub mod relay;
 pub mod worker;
+mod worker_duties;
 
 /// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
 #[doc(hidden)]

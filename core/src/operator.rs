@@ -32,6 +32,8 @@
 // - `steps` shows a message's steps, and removes those that the actions above make obsolete.
 // - `audit` records who did what.
 //
+// A worker's side of reports, the history and redrives is in `crate::worker_duties`.
+//
 // These modules keep their own state in the store: in its system tables, and as the keys that `markers` describes.
 mod archive;
 pub(crate) mod audit;
@@ -50,7 +52,7 @@ pub(crate) mod index;
 pub(crate) mod keys;
 pub(crate) mod listing;
 pub(crate) mod logouts;
-mod markers;
+pub(crate) mod markers;
 pub(crate) mod originals;
 mod overview;
 pub(crate) mod pause;
@@ -244,11 +246,14 @@ impl Operator {
         self.store.queue().is_some()
     }
 
-    fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
+    pub(crate) fn queue(&self) -> Result<&dyn QueueStore, StoreError> {
         self.store.queue_store()
     }
 
-    async fn call<T>(&self, call: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
+    pub(crate) async fn call<T>(
+        &self,
+        call: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
         self.store.call(call).await
     }
 

@@ -4,8 +4,6 @@
 //! finds old rows replaces them with a [`Snapshot`]. That needs no lock: a snapshot names the last row that it
 //! includes, and readers use only the snapshot that includes the most rows.
 
-mod recorder;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,19 +14,9 @@ use super::{Operator, Report, Result};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
-use crate::store::queue::ListKind;
 use crate::store::system_tables::{Row, Table};
 
-pub(crate) use recorder::Recorder;
-
-/// The table is compacted when its first row has reached this age.
-const COMPACT_AFTER: Duration = Duration::from_secs(600);
-/// Younger rows are not compacted, because a write with a lower number may still commit, or be repeated.
-const MIN_COMPACTED_AGE: Duration = Duration::from_secs(120);
-/// The most scopes in a snapshot. Each takes up to about 6 kB.
-const MAX_SCOPES: usize = 1000;
-
-const HISTORY: Table<HistoryRow> = Table::new("history");
+pub(crate) const HISTORY: Table<HistoryRow> = Table::new("history");
 
 /// The time that a chart covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -54,14 +42,14 @@ impl Period {
         }
     }
 
-    const fn minutes(self) -> u64 {
+    pub(crate) const fn minutes(self) -> u64 {
         match self {
             Self::Hour => 60,
             Self::Day => 24 * 60,
         }
     }
 
-    const fn step_start(self, minute: u64) -> u64 {
+    pub(crate) const fn step_start(self, minute: u64) -> u64 {
         minute - minute % self.step_minutes()
     }
 
@@ -106,35 +94,35 @@ pub struct ActivityPoint {
 }
 
 /// The counts of an [`ActivityPoint`], in the order of its fields.
-type Tally = [u64; 4];
+pub(crate) type Tally = [u64; 4];
 /// Counts by the minute since the Unix epoch.
-type Series = BTreeMap<u64, Tally>;
+pub(crate) type Series = BTreeMap<u64, Tally>;
 
-fn add(sum: &mut Tally, tally: Tally) {
+pub(crate) fn add(sum: &mut Tally, tally: Tally) {
     sum.iter_mut().zip(tally).for_each(|(sum, count)| *sum = sum.saturating_add(count));
 }
 
-const fn to_minute(time: Timestamp) -> u64 {
+pub(crate) const fn to_minute(time: Timestamp) -> u64 {
     time.since(Timestamp::MIN).as_secs() / 60
 }
 
 /// What one worker did since its previous increment. It keeps its ID and grows until the store has confirmed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Increment {
-    id: u64,
-    series: Series,
+pub(crate) struct Increment {
+    pub(crate) id: u64,
+    pub(crate) series: Series,
 }
 
 /// The sum of all rows up to the number `last_row`.
 #[derive(Serialize, Deserialize)]
-struct Snapshot {
-    last_row: u64,
-    scopes: Vec<(Scope, Series)>,
+pub(crate) struct Snapshot {
+    pub(crate) last_row: u64,
+    pub(crate) scopes: Vec<(Scope, Series)>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum HistoryRow {
+pub(crate) enum HistoryRow {
     /// The report of a running worker, with its increment.
     Running(Report),
     /// The same, for a worker that has shut down.
@@ -142,7 +130,7 @@ enum HistoryRow {
     Snapshot(Snapshot),
 }
 
-fn latest_snapshot(rows: &[Row<HistoryRow>]) -> Option<&Snapshot> {
+pub(crate) fn latest_snapshot(rows: &[Row<HistoryRow>]) -> Option<&Snapshot> {
     let snapshots = rows.iter().filter_map(|row| match &row.value {
         Some(HistoryRow::Snapshot(snapshot)) => Some(snapshot),
         _ => None,
@@ -151,7 +139,7 @@ fn latest_snapshot(rows: &[Row<HistoryRow>]) -> Option<&Snapshot> {
 }
 
 /// Adds up the latest snapshot, the later rows up to `last_row`, and the increments in `live`.
-fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> BTreeMap<Scope, Series> {
+pub(crate) fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> BTreeMap<Scope, Series> {
     let snapshot = latest_snapshot(rows);
     let is_wanted = |number| number <= last_row && snapshot.is_none_or(|snapshot| number > snapshot.last_row);
     let stored = rows.iter().filter(|row| is_wanted(row.number)).filter_map(|row| match &row.value {
@@ -171,19 +159,6 @@ fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> BTreeMap<Sco
         add(scopes.entry(scope.clone()).or_default().entry(minute).or_default(), tally);
     }
     scopes
-}
-
-/// Drops the minutes that no chart shows, and merges those that only the day's chart shows.
-fn downsample(series: Series, now: u64) -> Series {
-    let mut retained = Series::new();
-    for (minute, tally) in series {
-        let distance = now.abs_diff(minute);
-        if distance <= Period::Day.minutes() {
-            let period = if distance <= Period::Hour.minutes() { Period::Hour } else { Period::Day };
-            add(retained.entry(period.step_start(minute)).or_default(), tally);
-        }
-    }
-    retained
 }
 
 impl Operator {
@@ -252,24 +227,5 @@ impl Operator {
             }
         }
         Ok(())
-    }
-
-    async fn compact_history(&self) -> Result<(), StoreError> {
-        let first = self.call(self.queue()?.list(&HISTORY.queue(), ListKind::Dead, None, 1)).await?;
-        if first.entries.iter().all(|row| row.age < COMPACT_AFTER) {
-            return Ok(());
-        }
-        let rows = HISTORY.read(&self.store).await?;
-        let old: Vec<_> =
-            rows.iter().take_while(|row| row.age >= MIN_COMPACTED_AGE).map(|row| row.number).collect();
-        let Some(&last_row) = old.last() else { return Ok(()) };
-        if latest_snapshot(&rows).is_none_or(|snapshot| snapshot.last_row < last_row) {
-            let now = to_minute(self.now());
-            let scopes =
-                sum(&rows, last_row, &[]).into_iter().map(|(scope, series)| (scope, downsample(series, now)));
-            let scopes = scopes.filter(|(_, series)| !series.is_empty()).take(MAX_SCOPES).collect();
-            HISTORY.append(&self.store, &HistoryRow::Snapshot(Snapshot { last_row, scopes })).await?;
-        }
-        HISTORY.remove(&self.store, &old).await
     }
 }

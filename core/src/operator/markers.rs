@@ -26,7 +26,7 @@ const LEASE: Duration = Duration::from_secs(10);
 
 /// The marker of one dead letter.
 #[derive(Clone)]
-pub(super) struct Marker {
+pub(crate) struct Marker {
     key: DedupKey,
     fingerprint: Fingerprint,
     /// The key to use if `key` marks another payload, which happens when a recreated topic reuses an offset.
@@ -57,7 +57,7 @@ impl Operator {
     }
 
     /// Runs `work` and sets the marker, unless it is already set. Returns whether the work ran.
-    pub(super) async fn run_with_marker(
+    pub(crate) async fn run_with_marker(
         &self,
         Marker { key, fingerprint, fallback }: Marker,
         work: impl Future<Output = Result<(), StoreError>>,

@@ -1,15 +1,13 @@
 //! Redrives dead letters. Each runs again under a claim of its key, so it is still deduplicated. An operator stores a
-//! plan, and a worker of the dead letters' scope executes it.
+//! plan, and a worker of the dead letters' scope [executes](crate::worker_duties::redrive) it.
 //!
 //! - `candidate` decides what happens to each dead letter.
 //! - `identify` finds the ID of a dead letter that has none.
-//! - `split` enqueues the events of a message that has several.
+//! - `split` holds the events of a message that has several.
 //! - `redrivability` explains that decision to an operator.
 //! - `order` restores the order of each key.
 //! - `overtaken` warns about the dead letters that newer messages have overtaken.
 //! - `progress` tracks the counts and the rate limit.
-//! - `runs` finds the messages in flight that snooze.
-//! - `execute` is the worker's side.
 //! - `log` remembers why redriven messages had failed.
 //! - `redact` removes erased data from the plans.
 //! - `single` redrives one dead letter without a plan.
@@ -18,17 +16,15 @@
 //! plan moves to the dead-letter list of the same queue, which serves as the history.
 
 pub(crate) mod candidate;
-mod execute;
 mod identify;
-mod log;
+pub(crate) mod log;
 mod order;
 pub(crate) mod overtaken;
-mod progress;
+pub(crate) mod progress;
 mod redact;
 mod redrivability;
-mod runs;
 mod single;
-mod split;
+pub(crate) mod split;
 
 use std::cmp::Reverse;
 
@@ -46,6 +42,11 @@ use progress::Progress;
 pub use candidate::Preview;
 pub use log::PastRedrive;
 pub use redrivability::Redrivability;
+
+// The reasons why a redrive has ended. These are stored formats.
+pub(crate) const DONE: &str = "done";
+pub(crate) const HALTED: &str = "halted";
+pub(crate) const STOPPED: &str = "stopped";
 
 /// The options of a redrive.
 ///
@@ -111,18 +112,18 @@ impl RedriveOptions {
 
 /// The plan of a redrive. Its JSON is a stored format.
 #[derive(Serialize, Deserialize)]
-struct Plan {
+pub(crate) struct Plan {
     queue: String,
-    at: Timestamp,
-    actor: Actor,
-    options: RedriveOptions,
+    pub(crate) at: Timestamp,
+    pub(crate) actor: Actor,
+    pub(crate) options: RedriveOptions,
     /// A stored plan can lack the description of its selection.
     what: Option<String>,
     /// The row numbers of the dead letters, delta-encoded.
-    numbers: Vec<u64>,
+    pub(crate) numbers: Vec<u64>,
     /// The same for the dead letters that [need an ID](DeadLetterKind::NeedsId), which follow the others.
     #[serde(default)]
-    without_id: Vec<u64>,
+    pub(crate) without_id: Vec<u64>,
     /// The plain numbers of the dead letters that must not run in ascending order. They come last.
     #[serde(default)]
     reordered: Vec<u64>,
@@ -225,12 +226,12 @@ pub struct Redrive {
     entry: EntryId,
 }
 
-fn short_id(entry: EntryId) -> String {
+pub(crate) fn short_id(entry: EntryId) -> String {
     entry.to_string().chars().take(8).collect()
 }
 
 /// Returns the key under which a plan is accepted. Only accepted entries have a note.
-fn plan_key(entry: EntryId) -> Result<DedupKey, StoreError> {
+pub(crate) fn plan_key(entry: EntryId) -> Result<DedupKey, StoreError> {
     let key = Scope::new(REDRIVES_PREFIX)
         .and_then(|scope| Ok(DedupKey::new(scope, MessageId::new(entry.to_string())?)));
     key.map_err(|_| encoding_error())
@@ -243,7 +244,7 @@ fn delta_encode<T: Copy + Default + std::ops::Sub<Output = T>>(ascending: &[T]) 
         .collect()
 }
 
-fn delta_decode<T: Copy + Into<u64>>(deltas: &[T]) -> impl Iterator<Item = u64> {
+pub(crate) fn delta_decode<T: Copy + Into<u64>>(deltas: &[T]) -> impl Iterator<Item = u64> {
     deltas.iter().scan(0u64, |sum, &delta| {
         *sum = sum.saturating_add(delta.into());
         Some(*sum)
@@ -383,8 +384,8 @@ impl Operator {
             }
             for row in self.store.rows(counts.queue, ListKind::Dead).all().await? {
                 let state = match row.reason.as_deref() {
-                    Some(execute::DONE) => RedriveState::Done,
-                    Some(execute::HALTED) => RedriveState::Halted,
+                    Some(DONE) => RedriveState::Done,
+                    Some(HALTED) => RedriveState::Halted,
                     _ => RedriveState::Stopped,
                 };
                 all.retain(|redrive| redrive.entry != row.id);
@@ -471,13 +472,13 @@ fn read_redrive(
 }
 
 impl Plan {
-    fn all_numbers(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn all_numbers(&self) -> impl Iterator<Item = u64> {
         delta_decode(&self.numbers)
             .chain(delta_decode(&self.without_id))
             .chain(self.reordered.iter().copied())
     }
 
-    fn queue(&self) -> Option<QueueName> {
+    pub(crate) fn queue(&self) -> Option<QueueName> {
         QueueName::new(&self.queue).ok()
     }
 }

@@ -18,14 +18,13 @@ use crate::message::id::Scope;
 use crate::mode::Mode;
 use crate::process_state::endpoints::EndpointReport;
 pub(crate) use crate::process_state::poll::POLL_INTERVAL;
-use crate::store::queue::Counts;
 pub(super) use crate::store::system_tables::MAX_REPORT_AGE;
-use crate::store::system_tables::{REQUEST_LIFETIME, Row, Table, WATCHERS, find};
+use crate::store::system_tables::{REQUEST_LIFETIME, Row, Table, WATCHERS};
 
 /// Like [`MAX_REPORT_AGE`], for the reports that busy workers store in the history once a minute.
 const MAX_RECORDED_AGE: Duration = Duration::from_secs(90);
 
-const REPORTS: Table<Report> = Table::new("reports");
+pub(crate) const REPORTS: Table<Report> = Table::new("reports");
 
 #[cfg(unix)]
 pub(super) static HOST: LazyLock<String> =
@@ -97,7 +96,7 @@ pub struct Report {
     pub age_seconds: f64,
     /// The activity that is not in the history yet.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) increment: Option<Increment>,
+    pub(crate) increment: Option<Increment>,
     /// Without it, a worker of 0.1.10 stores each event with a copy of its whole message.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) reads_originals: bool,
@@ -140,10 +139,6 @@ fn latest(rows: Vec<Row<Report>>, max_age: Duration) -> Vec<Report> {
     let last: BTreeMap<_, _> =
         rows.into_iter().filter(|row| row.age < max_age).filter_map(by_worker).collect();
     last.into_values().collect()
-}
-
-fn may_have_reports(counts: &[Counts]) -> bool {
-    find(counts, &WATCHERS.queue()).or(find(counts, &REPORTS.queue())).is_some()
 }
 
 impl Report {
@@ -283,34 +278,5 @@ impl Operator {
         }
         self.redact_endpoints(redaction).await?;
         self.redact_outages(redaction).await
-    }
-
-    /// Removes the reports of a worker that has stopped, so that it no longer counts as running.
-    pub(crate) async fn remove_reports(&self, counts: &[Counts], worker: u32) -> Result<(), StoreError> {
-        if !may_have_reports(counts) {
-            return Ok(());
-        }
-        let rows = REPORTS.read(&self.store).await?;
-        let own = rows.iter().filter(|row| row.value.as_ref().is_some_and(|report| report.worker == worker));
-        let numbers: Vec<_> = own.map(|row| row.number).collect();
-        REPORTS.remove(&self.store, &numbers).await
-    }
-
-    /// Stores `report` if an operator is watching, and otherwise removes old requests and reports.
-    pub(crate) async fn report_if_watched(
-        &self,
-        counts: &[Counts],
-        report: &Report,
-    ) -> Result<(), StoreError> {
-        if !may_have_reports(counts) {
-            return Ok(());
-        }
-        let store = &self.store;
-        let watchers = WATCHERS.read(&self.store).await?;
-        if watchers.iter().any(|row| row.age < REQUEST_LIFETIME) {
-            return REPORTS.append(store, report).await;
-        }
-        WATCHERS.remove_expired(store, &watchers, REQUEST_LIFETIME).await?;
-        REPORTS.remove_expired(store, &REPORTS.read(store).await?, MAX_REPORT_AGE).await
     }
 }

@@ -36,6 +36,8 @@ use crate::worker::Shared;
 use crate::worker::input::erased::ErasedIncoming;
 use crate::worker::stored::queue_source::QueueSource;
 use crate::worker::stored::{probe, waker};
+use crate::worker_duties::redrive;
+use crate::worker_duties::reports::{remove_reports, report_if_watched};
 
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a starting worker waits to learn whether its scope is paused, and how often it asks.
@@ -167,7 +169,7 @@ impl<'a> OperatorAgent<'a> {
             let counts = Arc::clone(&self.counts.borrow());
             let save = async {
                 status.recorder.save_at_shutdown(&self.operator).await?;
-                self.operator.remove_reports(&counts, status.recorder.report.worker).await
+                remove_reports(&self.operator.store, &counts, status.recorder.report.worker).await
             };
             timeout(&*flow.clock, RELEASE_TIMEOUT, save).await;
         }
@@ -178,7 +180,8 @@ impl<'a> OperatorAgent<'a> {
         let pending = *self.pending.borrow();
         let release_redrives = async {
             if pending.has_redrive {
-                let _ = self.operator.release_redrives(&self.shared.flow.queue, &self.holder).await;
+                let _ =
+                    redrive::release_redrives(&self.operator, &self.shared.flow.queue, &self.holder).await;
             }
         };
         let release_entries = async {
@@ -254,7 +257,7 @@ impl<'a> OperatorAgent<'a> {
             if !flow.mode.get().uses_store() {
                 continue;
             }
-            let reported = self.operator.report_if_watched(&counts, &status.recorder.report).await;
+            let reported = report_if_watched(&self.operator.store, &counts, &status.recorder.report).await;
             if let Err(error) = reported.and(status.recorder.save_if_due(&self.operator).await) {
                 tracing::debug!(%error, "the worker's status can't be stored");
             }
@@ -297,7 +300,9 @@ impl<'a> OperatorAgent<'a> {
         while pending.changed().await.is_ok() {
             let has_redrive = pending.borrow_and_update().has_redrive;
             let result = match has_redrive {
-                true => self.operator.execute_redrives(flow, &self.holder, self.shared.has_order).await,
+                true => {
+                    redrive::execute_redrives(&self.operator, flow, &self.holder, self.shared.has_order).await
+                }
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));

@@ -29,7 +29,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("storage", &["process_state", "store"]),
     ("processing", &["defaults", "flow", "handler", "idempotent", "outbox", "queue_format", "settings"]),
     ("operations", &["operator"]),
-    ("runtime", &["jobs", "relay", "worker"]),
+    ("runtime", &["jobs", "relay", "worker", "worker_duties"]),
 ];
 
 pub(super) fn run(root: &Path) -> Result<()> {

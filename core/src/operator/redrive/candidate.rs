@@ -82,7 +82,7 @@ pub const fn parked_again(preview: &Preview) -> u64 {
 
 /// What a redrive does with one dead letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RedriveDecision {
+pub(crate) enum RedriveDecision {
     /// The message may run. If its key is marked as failed, this holds the generation in which it failed.
     Run(Option<Fence>),
     AlreadyCompleted,
@@ -126,16 +126,16 @@ enum KeySource {
 }
 
 /// A dead letter together with the key under which it would be redriven.
-pub(super) struct Candidate {
-    pub(super) key: DedupKey,
+pub(crate) struct Candidate {
+    pub(crate) key: DedupKey,
     key_source: KeySource,
-    pub(super) stored: StoredDeadLetter,
+    pub(crate) stored: StoredDeadLetter,
     /// Set if the message has several events, which run instead of it.
-    pub(super) split: Option<Split>,
+    pub(crate) split: Option<Split>,
     /// The reason and error of the earlier failure.
     cause: String,
     /// Whether the message has expired or has made a hook's job, and the operator has not included such messages.
-    pub(super) is_excluded: bool,
+    pub(crate) is_excluded: bool,
     /// Whether the hook's job is a reason for that.
     is_excluded_by_hook: bool,
     /// The message's fingerprints, if they were needed. The first is stored with its key.
@@ -143,7 +143,7 @@ pub(super) struct Candidate {
 }
 
 /// Reads the dead letters of one queue as candidates.
-pub(super) struct Candidates<'a> {
+pub(crate) struct Candidates<'a> {
     operator: &'a Operator,
     queue: QueueName,
     rows: NumberedRows,
@@ -153,7 +153,7 @@ pub(super) struct Candidates<'a> {
 }
 
 impl<'a> Candidates<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         operator: &'a Operator,
         queue: &QueueName,
         numbers: Vec<u64>,
@@ -165,13 +165,13 @@ impl<'a> Candidates<'a> {
     }
 
     /// Returns a reader for just the dead letter `number`.
-    pub(super) fn only(&self, number: u64) -> Self {
+    pub(crate) fn only(&self, number: u64) -> Self {
         let rows = self.operator.rows_by_number(&self.queue, vec![number]);
         Self { queue: self.queue.clone(), rows, options: self.options.clone(), ..*self }
     }
 
     /// Returns the dead letter `number`, or `None` if it is gone. Numbers must be requested in ascending order.
-    pub(super) async fn read(&mut self, number: u64) -> Result<Option<Candidate>, StoreError> {
+    pub(crate) async fn read(&mut self, number: u64) -> Result<Option<Candidate>, StoreError> {
         let Some(row) = self.rows.seek(number).await? else { return Ok(None) };
         let (_, Some(mut stored)) = DeadLetterInfo::read(&self.queue, &row, Default::default()) else {
             return Ok(None);
@@ -273,20 +273,20 @@ impl Candidate {
     }
 
     /// Returns the message itself, or its events.
-    pub(super) fn parts(&self) -> &[Self] {
+    pub(crate) fn parts(&self) -> &[Self] {
         self.split.as_ref().map_or(std::slice::from_ref(self), |split| &split.events)
     }
 
-    pub(super) fn log_entry(&self) -> LogEntry {
+    pub(crate) fn log_entry(&self) -> LogEntry {
         LogEntry::new(self.key.clone(), self.stored.metadata.last_at, &self.cause)
     }
 
-    pub(super) fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         self.parts().iter().map(|part| part.stored.delivery.size()).sum()
     }
 
     /// Returns whether the key is missing, or `record` may be that of a different message.
-    pub(super) fn lacks_key(&self, record: Option<&Record>) -> bool {
+    pub(crate) fn lacks_key(&self, record: Option<&Record>) -> bool {
         matches!(self.key_source, KeySource::Missing) || record.is_some_and(|record| !self.matches(record))
     }
 
@@ -301,7 +301,7 @@ impl Candidate {
 
     /// Decides for a real redrive, with the worker's fingerprints. They can cost an ID lookup, so they are computed only
     /// where they make a difference.
-    pub(super) async fn examine(
+    pub(crate) async fn examine(
         &mut self,
         operator: &Operator,
         flow: Option<&Flow>,
@@ -369,7 +369,7 @@ impl Candidate {
         Ok(decision)
     }
 
-    pub(super) fn decide(&self, record: Option<&Record>) -> RedriveDecision {
+    pub(crate) fn decide(&self, record: Option<&Record>) -> RedriveDecision {
         match self.decide_by_state(record) {
             RedriveDecision::AlreadyCompleted if self.lacks_key(record) => RedriveDecision::IdReused,
             decision => decision,
@@ -408,11 +408,11 @@ impl Candidate {
     }
 
     /// Returns the marker to set once the message is accepted.
-    pub(super) fn marker(&self) -> Option<Marker> {
+    pub(crate) fn marker(&self) -> Option<Marker> {
         if let KeySource::Assigned(marker) = &self.key_source { Some(marker.clone()) } else { None }
     }
 
-    pub(super) fn request(
+    pub(crate) fn request(
         &self,
         queue: &QueueName,
         failed_in: Option<Fence>,
@@ -434,7 +434,7 @@ impl Candidate {
 }
 
 impl Operator {
-    pub(super) async fn records(&self, keys: Vec<&DedupKey>) -> Result<Vec<Option<Record>>, StoreError> {
+    pub(crate) async fn records(&self, keys: Vec<&DedupKey>) -> Result<Vec<Option<Record>>, StoreError> {
         let mut records = Vec::with_capacity(keys.len());
         // A record can contain a large result, so the size of a response is limited.
         for keys in keys.chunks(MAX_IN_FLIGHT) {

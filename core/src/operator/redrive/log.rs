@@ -1,8 +1,4 @@
 //! Remembers why recently redriven messages had failed, because a redrive removes the dead letter and resets the key.
-//!
-//! The log is only informative, so it is written in batches, and a crash or a store error loses the last batch.
-
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,11 +9,7 @@ use crate::operator::erase::Redaction;
 use crate::operator::{Actor, Operator, Result};
 use crate::store::system_tables::{Row, Table};
 
-const LOG: Table<Batch> = Table::new("redriven");
-const MAX_BATCHES: u64 = 100;
-/// A batch is written when it reaches this length or age, and when its redrive ends.
-const BATCH_LEN: usize = 256;
-const BATCH_AGE: Duration = Duration::from_secs(5);
+pub(crate) const LOG: Table<Batch> = Table::new("redriven");
 pub(in crate::operator) const MAX_CAUSE_CHARS: usize = 200;
 
 /// A redrive of one message, returned by [`Operator::past_redrives`].
@@ -39,16 +31,16 @@ pub struct PastRedrive {
 
 /// A row of the log. Its JSON is a stored format.
 #[derive(Serialize, Deserialize)]
-struct Batch {
-    id: String,
-    at: Timestamp,
-    actor: Actor,
-    messages: Vec<LogEntry>,
+pub(crate) struct Batch {
+    pub(crate) id: String,
+    pub(crate) at: Timestamp,
+    pub(crate) actor: Actor,
+    pub(crate) messages: Vec<LogEntry>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct LogEntry {
-    key: DedupKey,
+pub(crate) struct LogEntry {
+    pub(crate) key: DedupKey,
     failed_at: Option<Timestamp>,
     cause: String,
 }
@@ -56,45 +48,6 @@ pub(super) struct LogEntry {
 impl LogEntry {
     pub(super) fn new(key: DedupKey, failed_at: Option<Timestamp>, cause: &str) -> Self {
         Self { key, failed_at, cause: cause.chars().take(MAX_CAUSE_CHARS).collect() }
-    }
-}
-
-/// Collects the messages that one redrive has enqueued.
-pub(super) struct LogWriter {
-    batch: Batch,
-    due_at: Option<Duration>,
-}
-
-impl LogWriter {
-    pub(super) const fn new(id: String, at: Timestamp, actor: Actor) -> Self {
-        Self { batch: Batch { id, at, actor, messages: Vec::new() }, due_at: None }
-    }
-
-    pub(super) fn push(&mut self, entry: LogEntry, now: Duration) {
-        self.due_at.get_or_insert(now + BATCH_AGE);
-        self.batch.messages.push(entry);
-    }
-
-    pub(super) fn is_due(&self, now: Duration) -> bool {
-        self.batch.messages.len() >= BATCH_LEN || self.due_at.is_some_and(|at| at <= now)
-    }
-
-    pub(super) async fn flush(&mut self, operator: &Operator) {
-        if self.due_at.take().is_none() {
-            return;
-        }
-        let write = async {
-            // An operator may have forgotten a message while its error waited here.
-            let keys = self.batch.messages.iter().map(|entry| &entry.key).collect();
-            let mut records = operator.records(keys).await?.into_iter();
-            self.batch.messages.retain(|_| records.next().flatten().is_some());
-            LOG.append(&operator.store, &self.batch).await?;
-            operator.store.trim(LOG.queue(), MAX_BATCHES).await
-        };
-        if let Err(error) = write.await {
-            tracing::warn!(%error, "the earlier errors of redriven messages could not be stored");
-        }
-        self.batch.messages.clear();
     }
 }
 

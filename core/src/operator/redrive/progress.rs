@@ -7,7 +7,7 @@ use super::{RedriveCounts, RedriveOptions, delta_decode, delta_encode};
 
 /// The maximum number of dead letters that are in flight, or examined in one round. The progress of more would not
 /// fit into the plan's note.
-pub(super) const MAX_IN_FLIGHT: usize = 128;
+pub(crate) const MAX_IN_FLIGHT: usize = 128;
 
 /// The ramp-up steps, as the number of runs and their rate per second. Each step waits for all its outcomes, and
 /// replaces the runs that snooze.
@@ -17,27 +17,27 @@ const STEP_SIZE: u32 = 100;
 
 /// The progress of a redrive. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// The index of the first dead letter that has not been examined.
-    pub(super) next: u32,
+    pub(crate) next: u32,
     /// The store is known to have accepted all open dead letters below this index.
-    pub(super) accepted: u32,
+    pub(crate) accepted: u32,
     /// The open dead letters, in ascending order. They are enqueued or about to be, and have no outcome yet.
-    pub(super) open: Vec<u32>,
+    pub(crate) open: Vec<u32>,
     /// The dead letters that are counted, but may not have been removed yet.
-    pub(super) ended: Vec<u32>,
+    pub(crate) ended: Vec<u32>,
     // These five counts become the fields of the same names in `RedriveCounts`.
     pub(super) done: u32,
-    pub(super) answered: u32,
+    pub(crate) answered: u32,
     pub(super) failed: u32,
-    pub(super) refused: u32,
-    pub(super) gone: u32,
+    pub(crate) refused: u32,
+    pub(crate) gone: u32,
     failed_in_step: u32,
-    pub(super) is_halted: bool,
+    pub(crate) is_halted: bool,
 }
 
 impl Progress {
-    pub(super) fn read(note: &[u8]) -> Option<Self> {
+    pub(crate) fn read(note: &[u8]) -> Option<Self> {
         let read: Self = if note.is_empty() { Self::default() } else { postcard::from_bytes(note).ok()? };
         let indexes =
             |deltas: &[u32]| delta_decode(deltas).map(|sum| u32::try_from(sum).ok()).collect::<Option<_>>();
@@ -45,14 +45,14 @@ impl Progress {
     }
 
     /// Encodes the progress for the plan's note.
-    pub(super) fn note(&self) -> Option<Bytes> {
+    pub(crate) fn note(&self) -> Option<Bytes> {
         let mut ended = self.ended.clone();
         ended.sort_unstable();
         let encoded = Self { open: delta_encode(&self.open), ended: delta_encode(&ended), ..*self };
         postcard::to_vec(&encoded).ok().map(Bytes::from)
     }
 
-    pub(super) fn counts(&self, total: usize) -> RedriveCounts {
+    pub(crate) fn counts(&self, total: usize) -> RedriveCounts {
         let Self { done, answered, failed, refused, gone, .. } = *self;
         let left = to_u32(total).saturating_sub(self.next);
         // This includes the snoozing messages that are no longer open.
@@ -76,7 +76,7 @@ impl Progress {
 
     /// Returns how many more runs may start before the next outcome, and the rate per second. `snoozing` of the open
     /// dead letters take no slot of a ramp step.
-    pub(super) fn allowed(&self, options: &RedriveOptions, snoozing: usize) -> (usize, u32) {
+    pub(crate) fn allowed(&self, options: &RedriveOptions, snoozing: usize) -> (usize, u32) {
         let (max, rate) = match self.step() {
             _ if self.is_halted => (0, 1),
             (_, outcomes_needed, Some(rate)) => {
@@ -89,19 +89,19 @@ impl Progress {
 
     /// Returns whether enough runs have succeeded to stop waiting for more of those that snooze. An unavailable
     /// dependency looks the same, and the failure limit can't apply to runs that are no longer open.
-    pub(super) fn may_close_snoozing(&self) -> bool {
+    pub(crate) fn may_close_snoozing(&self) -> bool {
         let (.., ramp_rate) = self.step();
         let closed = (self.counts(0).under_way as usize).saturating_sub(self.open.len());
         ramp_rate.is_none() && closed < MAX_IN_FLIGHT.max(self.done as usize)
     }
 
     /// Stops waiting for the open dead letter `index`, and marks it for removal.
-    pub(super) fn close(&mut self, index: u32) {
+    pub(crate) fn close(&mut self, index: u32) {
         self.open.retain(|open| *open != index);
         self.ended.push(index);
     }
 
-    pub(super) fn record_outcome(&mut self, has_failed: bool, options: &RedriveOptions) {
+    pub(crate) fn record_outcome(&mut self, has_failed: bool, options: &RedriveOptions) {
         let (size, outcomes_needed, _) = self.step();
         *(if has_failed { &mut self.failed } else { &mut self.done }) += 1;
         self.failed_in_step += u32::from(has_failed);

@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::operator::history::Recorder;
 use crate::operator::workers::POLL_INTERVAL;
 use crate::operator::{OpenBreaker, Operator, Report};
 use crate::worker::Shared;
+use crate::worker_duties::history::Recorder;
 
 pub(super) struct Status {
     pub(super) recorder: Recorder,

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::candidate::Candidate;
 use crate::claim::{EndedBy, Phase, Record};
 use crate::message::id::DedupKey;
+use crate::operator::redrive::candidate::Candidate;
 use crate::queue_format::redrive_key;
 
 /// The runs of one dead letter: that of its message, or one for each event.

@@ -8,31 +8,31 @@
 //! Invariant: A redriven dead letter runs once, even if the redrive is interrupted.
 //! Tested by `interrupted_redrive_runs_each_dead_letter_once`.
 
+mod events;
+mod log;
+mod runs;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::candidate::{Candidate, Candidates, RedriveDecision};
-use super::log::LogWriter;
-use super::progress::{MAX_IN_FLIGHT, Progress};
-use super::runs::{Runs, Snoozed, is_snoozing};
-use super::split::{Enqueued, Split};
-use super::{Plan, delta_decode, plan_key, short_id};
+use self::events::Enqueued;
+use self::log::LogWriter;
+use self::runs::{Runs, Snoozed, is_snoozing};
 use crate::claim::{Fence, Phase, Record};
 use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::operator::Operator;
 use crate::operator::markers::Marker;
+use crate::operator::redrive::candidate::{Candidate, Candidates, RedriveDecision};
+use crate::operator::redrive::progress::{MAX_IN_FLIGHT, Progress};
+use crate::operator::redrive::split::Split;
+use crate::operator::redrive::{DONE, HALTED, Plan, STOPPED, delta_decode, plan_key, short_id};
 use crate::queue_format::{accept_redriven, entry_id};
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{
     self, AcceptAnswer, History, MAX_BYTES, NoteRequest, QueueName, Shard, Take, Taken,
 };
 use crate::store::system_tables::{encoding_error, find, redrive_queue};
-
-// The reasons why a redrive has ended. These are stored formats.
-pub(super) const DONE: &str = "done";
-pub(super) const HALTED: &str = "halted";
-const STOPPED: &str = "stopped";
 
 /// The lease on a queue's redrives. If their worker dies, another worker takes over after this time.
 const LEASE: Duration = Duration::from_secs(6);
@@ -51,159 +51,155 @@ async fn hold(plans: &QueueName, holder: &LeaseHolder) -> Result<Vec<Shard>, Sto
     Ok(held.iter().flat_map(|holding| &holding.leases).map(|lease| lease.shard).collect())
 }
 
-impl Operator {
-    /// Executes the redrives of the worker's queue, one after another. Returns when none is left for this `holder`.
-    pub(crate) async fn execute_redrives(
-        &self,
-        flow: &Flow,
-        holder: &LeaseHolder,
-        in_order: bool,
-    ) -> Result<(), StoreError> {
-        let queue = &flow.queue;
-        let plans = redrive_queue(&flow.queue);
-        loop {
-            let shards = hold(&plans, holder).await?;
-            let take = Take { queue: plans.clone(), shards, skip: Vec::new(), limit: 1, bytes: MAX_BYTES };
-            let Some(taken) = self.call(self.queue()?.take(take)).await?.entries.pop() else {
-                return self.release_redrives(queue, holder).await;
-            };
-            let Some((reason, counts)) = self.run(&plans, &taken, flow, holder, in_order).await? else {
-                return Ok(());
-            };
-            tracing::info!(
-                redrive = short_id(taken.id),
-                queue = queue.as_str(),
-                reason,
-                counts,
-                "a redrive has ended"
-            );
-            let history = History { last_error: counts, ..History::default() };
-            let verdict = queue::Verdict::Bury { reason: reason.to_owned(), history };
-            if self.call(self.queue()?.finish(&plans, vec![(taken.place, verdict)])).await? == [true] {
-                self.call(self.store.forget(&plan_key(taken.id)?)).await?;
-                self.store.trim(plans.clone(), HISTORY_LEN).await?;
-            }
+/// Executes the redrives of the worker's queue, one after another. Returns when none is left for this `holder`.
+pub(crate) async fn execute_redrives(
+    operator: &Operator,
+    flow: &Flow,
+    holder: &LeaseHolder,
+    in_order: bool,
+) -> Result<(), StoreError> {
+    let queue = &flow.queue;
+    let plans = redrive_queue(&flow.queue);
+    loop {
+        let shards = hold(&plans, holder).await?;
+        let take = Take { queue: plans.clone(), shards, skip: Vec::new(), limit: 1, bytes: MAX_BYTES };
+        let Some(taken) = operator.call(operator.queue()?.take(take)).await?.entries.pop() else {
+            return release_redrives(operator, queue, holder).await;
+        };
+        let Some((reason, counts)) = execute(operator, &plans, &taken, flow, holder, in_order).await? else {
+            return Ok(());
+        };
+        tracing::info!(
+            redrive = short_id(taken.id),
+            queue = queue.as_str(),
+            reason,
+            counts,
+            "a redrive has ended"
+        );
+        let history = History { last_error: counts, ..History::default() };
+        let verdict = queue::Verdict::Bury { reason: reason.to_owned(), history };
+        if operator.call(operator.queue()?.finish(&plans, vec![(taken.place, verdict)])).await? == [true] {
+            operator.call(operator.store.forget(&plan_key(taken.id)?)).await?;
+            operator.store.trim(plans.clone(), HISTORY_LEN).await?;
         }
     }
+}
 
-    /// Releases the redrives of `queue` to the next worker.
-    pub(crate) async fn release_redrives(
-        &self,
-        queue: &QueueName,
-        holder: &LeaseHolder,
-    ) -> Result<(), StoreError> {
-        let store = self.queue()?;
-        let plans = redrive_queue(queue);
-        holder.release_with(|| self.call(store.release(holder.token, &plans, None))).await
-    }
+/// Releases the redrives of `queue` to the next worker.
+pub(crate) async fn release_redrives(
+    operator: &Operator,
+    queue: &QueueName,
+    holder: &LeaseHolder,
+) -> Result<(), StoreError> {
+    let store = operator.queue()?;
+    let plans = redrive_queue(queue);
+    holder.release_with(|| operator.call(store.release(holder.token, &plans, None))).await
+}
 
-    /// Executes one redrive, and returns why it ended and its counts. Returns `None` if another worker has taken it
-    /// over.
-    async fn run(
-        &self,
-        plans: &QueueName,
-        taken: &Taken,
-        flow: &Flow,
-        holder: &LeaseHolder,
-        in_order: bool,
-    ) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
-        let note_state =
-            self.call(self.queue()?.note(taken.id, NoteRequest::Read)).await?.unwrap_or_default();
-        let read = serde_json::from_slice::<Plan>(&taken.body).ok().zip(Progress::read(&note_state.note));
-        let Some((queue, (plan, progress))) = read.and_then(|read| Some((read.0.queue()?, read))) else {
-            tracing::error!(
-                redrive = short_id(taken.id),
-                "a redrive can't be read; its dead letters are left in place"
-            );
-            return Ok(Some((STOPPED, None)));
-        };
-        let numbers = plan.all_numbers().collect();
-        let [candidates, without_id] = [&plan.numbers, &plan.without_id].map(|deltas| {
-            Candidates::new(self, &queue, delta_decode(deltas).collect(), &plan.options, Some(flow))
-        });
-        let mut run = Execution {
-            operator: self,
-            flow,
-            log: LogWriter::new(short_id(taken.id), plan.at, plan.actor.clone()),
-            queue,
-            plan,
-            numbers,
-            candidates,
-            without_id,
-            in_order,
-            marker: None,
-            progress,
-            runs: BTreeMap::new(),
-            to_accept: Vec::new(),
-            next_at: Duration::ZERO,
-        };
-        run.resume().await?;
-        let mut is_stopped = note_state.cancel;
-        let mut saved_note = None;
-        let mut renewed_at = None;
-        let mut give_way_at = None;
-        loop {
-            let now = self.store.clock.monotonic();
-            let next = run.progress.next;
-            run.count_outcomes().await?;
-            // Nothing is enqueued during a pause, so that the redrive can still be stopped without any effect.
-            if !is_stopped && !flow.pause.by_operator() {
-                run.examine_next(now).await?;
-            }
-            // Check the lease just before saving, so that a worker that has lost the redrive does not overwrite newer
-            // progress.
-            if renewed_at.is_none_or(|at| self.store.clock.monotonic() > at + LEASE / 4) {
-                renewed_at = Some(self.store.clock.monotonic());
-                if !hold(plans, holder).await?.contains(&taken.place.shard) {
-                    return Ok(None);
-                }
-            }
-            let note = run.progress.note().ok_or_else(encoding_error)?;
-            let note_request = if saved_note.replace(note.clone()).as_ref() == Some(&note) {
-                NoteRequest::Read
-            } else {
-                NoteRequest::Write(note)
-            };
-            let Some(note_state) = self.call(self.queue()?.note(taken.id, note_request)).await? else {
+/// Executes one redrive, and returns why it ended and its counts. Returns `None` if another worker has taken it
+/// over.
+async fn execute(
+    operator: &Operator,
+    plans: &QueueName,
+    taken: &Taken,
+    flow: &Flow,
+    holder: &LeaseHolder,
+    in_order: bool,
+) -> Result<Option<(&'static str, Option<String>)>, StoreError> {
+    let note_state =
+        operator.call(operator.queue()?.note(taken.id, NoteRequest::Read)).await?.unwrap_or_default();
+    let read = serde_json::from_slice::<Plan>(&taken.body).ok().zip(Progress::read(&note_state.note));
+    let Some((queue, (plan, progress))) = read.and_then(|read| Some((read.0.queue()?, read))) else {
+        tracing::error!(
+            redrive = short_id(taken.id),
+            "a redrive can't be read; its dead letters are left in place"
+        );
+        return Ok(Some((STOPPED, None)));
+    };
+    let numbers = plan.all_numbers().collect();
+    let [candidates, without_id] = [&plan.numbers, &plan.without_id].map(|deltas| {
+        Candidates::new(operator, &queue, delta_decode(deltas).collect(), &plan.options, Some(flow))
+    });
+    let mut run = Execution {
+        operator,
+        flow,
+        log: LogWriter::new(short_id(taken.id), plan.at, plan.actor.clone()),
+        queue,
+        plan,
+        numbers,
+        candidates,
+        without_id,
+        in_order,
+        marker: None,
+        progress,
+        runs: BTreeMap::new(),
+        to_accept: Vec::new(),
+        next_at: Duration::ZERO,
+    };
+    run.resume().await?;
+    let mut is_stopped = note_state.cancel;
+    let mut saved_note = None;
+    let mut renewed_at = None;
+    let mut give_way_at = None;
+    loop {
+        let now = operator.store.clock.monotonic();
+        let next = run.progress.next;
+        run.count_outcomes().await?;
+        // Nothing is enqueued during a pause, so that the redrive can still be stopped without any effect.
+        if !is_stopped && !flow.pause.by_operator() {
+            run.examine_next(now).await?;
+        }
+        // Check the lease just before saving, so that a worker that has lost the redrive does not overwrite newer
+        // progress.
+        if renewed_at.is_none_or(|at| operator.store.clock.monotonic() > at + LEASE / 4) {
+            renewed_at = Some(operator.store.clock.monotonic());
+            if !hold(plans, holder).await?.contains(&taken.place.shard) {
                 return Ok(None);
-            };
-            run.accept().await?;
-            run.remove_ended().await?;
-            if run.log.is_due(now) {
-                run.log.flush(self).await;
             }
-
-            let counts = run.progress.counts(run.numbers.len());
-            let has_started_all = counts.left == 0 || run.progress.is_halted;
-            let mut waits_for_outcomes = !run.progress.open.is_empty();
-            if has_started_all
-                && waits_for_outcomes
-                && *give_way_at.get_or_insert(now + GIVE_WAY_AFTER) <= now
-            {
-                give_way_at = None;
-                let all_counts = self.store.all_counts().await?;
-                let has_successor = find(&all_counts, plans).is_some_and(|queue| queue.waiting > 1);
-                waits_for_outcomes = !has_successor;
-            }
-            let reason = match waits_for_outcomes {
-                false if counts.left == 0 => DONE,
-                false if run.progress.is_halted => HALTED,
-                _ if is_stopped => STOPPED,
-                _ => {
-                    is_stopped = note_state.cancel;
-                    self.store
-                        .clock
-                        .sleep(if run.progress.next > next { BUSY_PAUSE } else { IDLE_PAUSE })
-                        .await;
-                    continue;
-                }
-            };
-            // Messages still in flight are in their queue, and become new dead letters if they fail.
-            run.progress.ended = run.progress.open.clone();
-            run.remove_ended().await?;
-            run.log.flush(self).await;
-            return Ok(Some((reason, serde_json::to_string(&counts).ok())));
         }
+        let note = run.progress.note().ok_or_else(encoding_error)?;
+        let note_request = if saved_note.replace(note.clone()).as_ref() == Some(&note) {
+            NoteRequest::Read
+        } else {
+            NoteRequest::Write(note)
+        };
+        let Some(note_state) = operator.call(operator.queue()?.note(taken.id, note_request)).await? else {
+            return Ok(None);
+        };
+        run.accept().await?;
+        run.remove_ended().await?;
+        if run.log.is_due(now) {
+            run.log.flush(operator).await;
+        }
+
+        let counts = run.progress.counts(run.numbers.len());
+        let has_started_all = counts.left == 0 || run.progress.is_halted;
+        let mut waits_for_outcomes = !run.progress.open.is_empty();
+        if has_started_all && waits_for_outcomes && *give_way_at.get_or_insert(now + GIVE_WAY_AFTER) <= now {
+            give_way_at = None;
+            let all_counts = operator.store.all_counts().await?;
+            let has_successor = find(&all_counts, plans).is_some_and(|queue| queue.waiting > 1);
+            waits_for_outcomes = !has_successor;
+        }
+        let reason = match waits_for_outcomes {
+            false if counts.left == 0 => DONE,
+            false if run.progress.is_halted => HALTED,
+            _ if is_stopped => STOPPED,
+            _ => {
+                is_stopped = note_state.cancel;
+                operator
+                    .store
+                    .clock
+                    .sleep(if run.progress.next > next { BUSY_PAUSE } else { IDLE_PAUSE })
+                    .await;
+                continue;
+            }
+        };
+        // Messages still in flight are in their queue, and become new dead letters if they fail.
+        run.progress.ended = run.progress.open.clone();
+        run.remove_ended().await?;
+        run.log.flush(operator).await;
+        return Ok(Some((reason, serde_json::to_string(&counts).ok())));
     }
 }
 
@@ -431,7 +427,7 @@ impl Execution<'_> {
     }
 
     async fn accept_events(&mut self, index: u32, split: &Split) -> Result<(), StoreError> {
-        match split.enqueue(self.operator, &self.queue, self.in_order).await? {
+        match events::enqueue(split, self.operator, &self.queue, self.in_order).await? {
             Some(Enqueued { accepted, refused }) if !accepted.is_empty() || !refused.is_empty() => {
                 for event in &accepted {
                     self.next_at += Duration::from_secs(1) / self.plan.options.rate.max(1);

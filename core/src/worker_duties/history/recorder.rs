@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::{HISTORY, HistoryRow, Increment, Series, Tally, add, to_minute};
+use super::compact;
 use crate::clock::{Clock, jittered};
 use crate::error::StoreError;
+use crate::operator::history::{HISTORY, HistoryRow, Increment, Series, Tally, add, to_minute};
 use crate::operator::{Operator, Report};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -61,6 +62,6 @@ impl Recorder {
         }
         HISTORY.append(&operator.store, &row(self.report.clone())).await?;
         (self.report.increment, self.save_at) = (None, None);
-        operator.compact_history().await
+        compact(operator).await
     }
 }
