@@ -57,8 +57,8 @@ impl Period {
         let step = self.step_minutes();
         let point = |start: u64| {
             let mut sum = Tally::default();
-            series.range(start..start + step).for_each(|(_, tally)| add(&mut sum, *tally));
-            let [done, duplicates, failed_attempts, dead_lettered] = sum;
+            series.range(start..start + step).for_each(|(_, tally)| sum.add(*tally));
+            let Tally { done, duplicates, failed_attempts, dead_lettered } = sum;
             let at = Timestamp::MIN.after(Duration::from_secs(60 * start));
             ActivityPoint { at, done, duplicates, failed_attempts, dead_lettered }
         };
@@ -93,14 +93,49 @@ pub struct ActivityPoint {
     pub dead_lettered: u64,
 }
 
-/// The counts of an [`ActivityPoint`], in the order of its fields.
-pub(crate) type Tally = [u64; 4];
+/// The counts of an [`ActivityPoint`]. They are stored as an array.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "[u64; 4]", into = "[u64; 4]")]
+pub(crate) struct Tally {
+    pub(crate) done: u64,
+    pub(crate) duplicates: u64,
+    pub(crate) failed_attempts: u64,
+    pub(crate) dead_lettered: u64,
+}
+
+impl Tally {
+    pub(crate) const fn add(&mut self, other: Self) {
+        self.done = self.done.saturating_add(other.done);
+        self.duplicates = self.duplicates.saturating_add(other.duplicates);
+        self.failed_attempts = self.failed_attempts.saturating_add(other.failed_attempts);
+        self.dead_lettered = self.dead_lettered.saturating_add(other.dead_lettered);
+    }
+
+    /// Returns how much each count has grown since `earlier`.
+    pub(crate) const fn since(self, earlier: Self) -> Self {
+        Self {
+            done: self.done.saturating_sub(earlier.done),
+            duplicates: self.duplicates.saturating_sub(earlier.duplicates),
+            failed_attempts: self.failed_attempts.saturating_sub(earlier.failed_attempts),
+            dead_lettered: self.dead_lettered.saturating_sub(earlier.dead_lettered),
+        }
+    }
+}
+
+impl From<[u64; 4]> for Tally {
+    fn from([done, duplicates, failed_attempts, dead_lettered]: [u64; 4]) -> Self {
+        Self { done, duplicates, failed_attempts, dead_lettered }
+    }
+}
+
+impl From<Tally> for [u64; 4] {
+    fn from(Tally { done, duplicates, failed_attempts, dead_lettered }: Tally) -> Self {
+        [done, duplicates, failed_attempts, dead_lettered]
+    }
+}
+
 /// Counts by the minute since the Unix epoch.
 pub(crate) type Series = BTreeMap<u64, Tally>;
-
-pub(crate) fn add(sum: &mut Tally, tally: Tally) {
-    sum.iter_mut().zip(tally).for_each(|(sum, count)| *sum = sum.saturating_add(count));
-}
 
 pub(crate) const fn to_minute(time: Timestamp) -> u64 {
     time.since(Timestamp::MIN).as_secs() / 60
@@ -109,8 +144,15 @@ pub(crate) const fn to_minute(time: Timestamp) -> u64 {
 /// What one worker did since its previous increment. It keeps its ID and grows until the store has confirmed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Increment {
-    pub(crate) id: u64,
+    id: u64,
     pub(crate) series: Series,
+}
+
+impl Increment {
+    /// Creates an empty increment with a random ID.
+    pub(crate) fn new() -> Self {
+        Self { id: rand::random(), series: Series::new() }
+    }
 }
 
 /// The sum of all rows up to the number `last_row`.
@@ -154,9 +196,10 @@ pub(crate) fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> B
             *largest = (*largest).max(*tally);
         }
     }
-    let mut scopes: BTreeMap<_, _> = snapshot.iter().flat_map(|snapshot| snapshot.scopes.clone()).collect();
+    let mut scopes: BTreeMap<Scope, Series> =
+        snapshot.iter().flat_map(|snapshot| snapshot.scopes.clone()).collect();
     for ((scope, _, minute), tally) in distinct {
-        add(scopes.entry(scope.clone()).or_default().entry(minute).or_default(), tally);
+        scopes.entry(scope.clone()).or_default().entry(minute).or_default().add(tally);
     }
     scopes
 }
@@ -227,5 +270,17 @@ impl Operator {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tally_is_stored_as_an_array() {
+        let tally = Tally { done: 1, duplicates: 2, failed_attempts: 3, dead_lettered: 4 };
+        assert_eq!(serde_json::to_string(&tally).unwrap(), "[1,2,3,4]");
+        assert_eq!(serde_json::from_str::<Tally>("[1,2,3,4]").unwrap(), tally);
     }
 }

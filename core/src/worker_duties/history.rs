@@ -6,7 +6,7 @@ mod recorder;
 use std::time::Duration;
 
 use crate::error::StoreError;
-use crate::operator::history::{HISTORY, HistoryRow, Series, Snapshot, add, latest_snapshot, sum, to_minute};
+use crate::operator::history::{HISTORY, HistoryRow, Series, Snapshot, latest_snapshot, sum, to_minute};
 use crate::operator::{Operator, Period};
 use crate::store::queue::ListKind;
 
@@ -26,7 +26,7 @@ fn downsample(series: Series, now: u64) -> Series {
         let distance = now.abs_diff(minute);
         if distance <= Period::Day.minutes() {
             let period = if distance <= Period::Hour.minutes() { Period::Hour } else { Period::Day };
-            add(retained.entry(period.step_start(minute)).or_default(), tally);
+            retained.entry(period.step_start(minute)).or_default().add(tally);
         }
     }
     retained
