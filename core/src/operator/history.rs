@@ -4,8 +4,6 @@
 //! finds old rows replaces them with a [`Snapshot`]. That needs no lock: a snapshot names the last row that it
 //! includes, and readers use only the snapshot that includes the most rows.
 
-mod recorder;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,19 +14,9 @@ use super::{Operator, Report, Result};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
-use crate::store::queue::ListKind;
 use crate::store::system_tables::{Row, Table};
 
-pub(crate) use recorder::Recorder;
-
-/// The table is compacted when its first row has reached this age.
-const COMPACT_AFTER: Duration = Duration::from_secs(600);
-/// Younger rows are not compacted, because a write with a lower number may still commit, or be repeated.
-const MIN_COMPACTED_AGE: Duration = Duration::from_secs(120);
-/// The most scopes in a snapshot. Each takes up to about 6 kB.
-const MAX_SCOPES: usize = 1000;
-
-const HISTORY: Table<HistoryRow> = Table::new("history");
+pub(crate) const HISTORY: Table<HistoryRow> = Table::new("history");
 
 /// The time that a chart covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -54,14 +42,14 @@ impl Period {
         }
     }
 
-    const fn minutes(self) -> u64 {
+    pub(crate) const fn minutes(self) -> u64 {
         match self {
             Self::Hour => 60,
             Self::Day => 24 * 60,
         }
     }
 
-    const fn step_start(self, minute: u64) -> u64 {
+    pub(crate) const fn step_start(self, minute: u64) -> u64 {
         minute - minute % self.step_minutes()
     }
 
@@ -69,8 +57,8 @@ impl Period {
         let step = self.step_minutes();
         let point = |start: u64| {
             let mut sum = Tally::default();
-            series.range(start..start + step).for_each(|(_, tally)| add(&mut sum, *tally));
-            let [done, duplicates, failed_attempts, dead_lettered] = sum;
+            series.range(start..start + step).for_each(|(_, tally)| sum.add(*tally));
+            let Tally { done, duplicates, failed_attempts, dead_lettered } = sum;
             let at = Timestamp::MIN.after(Duration::from_secs(60 * start));
             ActivityPoint { at, done, duplicates, failed_attempts, dead_lettered }
         };
@@ -105,36 +93,78 @@ pub struct ActivityPoint {
     pub dead_lettered: u64,
 }
 
-/// The counts of an [`ActivityPoint`], in the order of its fields.
-type Tally = [u64; 4];
-/// Counts by the minute since the Unix epoch.
-type Series = BTreeMap<u64, Tally>;
-
-fn add(sum: &mut Tally, tally: Tally) {
-    sum.iter_mut().zip(tally).for_each(|(sum, count)| *sum = sum.saturating_add(count));
+/// The counts of an [`ActivityPoint`]. They are stored as an array.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "[u64; 4]", into = "[u64; 4]")]
+pub(crate) struct Tally {
+    pub(crate) done: u64,
+    pub(crate) duplicates: u64,
+    pub(crate) failed_attempts: u64,
+    pub(crate) dead_lettered: u64,
 }
 
-const fn to_minute(time: Timestamp) -> u64 {
+impl Tally {
+    pub(crate) const fn add(&mut self, other: Self) {
+        self.done = self.done.saturating_add(other.done);
+        self.duplicates = self.duplicates.saturating_add(other.duplicates);
+        self.failed_attempts = self.failed_attempts.saturating_add(other.failed_attempts);
+        self.dead_lettered = self.dead_lettered.saturating_add(other.dead_lettered);
+    }
+
+    /// Returns how much each count has grown since `earlier`.
+    pub(crate) const fn since(self, earlier: Self) -> Self {
+        Self {
+            done: self.done.saturating_sub(earlier.done),
+            duplicates: self.duplicates.saturating_sub(earlier.duplicates),
+            failed_attempts: self.failed_attempts.saturating_sub(earlier.failed_attempts),
+            dead_lettered: self.dead_lettered.saturating_sub(earlier.dead_lettered),
+        }
+    }
+}
+
+impl From<[u64; 4]> for Tally {
+    fn from([done, duplicates, failed_attempts, dead_lettered]: [u64; 4]) -> Self {
+        Self { done, duplicates, failed_attempts, dead_lettered }
+    }
+}
+
+impl From<Tally> for [u64; 4] {
+    fn from(Tally { done, duplicates, failed_attempts, dead_lettered }: Tally) -> Self {
+        [done, duplicates, failed_attempts, dead_lettered]
+    }
+}
+
+/// Counts by the minute since the Unix epoch.
+pub(crate) type Series = BTreeMap<u64, Tally>;
+
+pub(crate) const fn to_minute(time: Timestamp) -> u64 {
     time.since(Timestamp::MIN).as_secs() / 60
 }
 
 /// What one worker did since its previous increment. It keeps its ID and grows until the store has confirmed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Increment {
+pub(crate) struct Increment {
     id: u64,
-    series: Series,
+    pub(crate) series: Series,
+}
+
+impl Increment {
+    /// Creates an empty increment with a random ID.
+    pub(crate) fn new() -> Self {
+        Self { id: rand::random(), series: Series::new() }
+    }
 }
 
 /// The sum of all rows up to the number `last_row`.
 #[derive(Serialize, Deserialize)]
-struct Snapshot {
-    last_row: u64,
-    scopes: Vec<(Scope, Series)>,
+pub(crate) struct Snapshot {
+    pub(crate) last_row: u64,
+    pub(crate) scopes: Vec<(Scope, Series)>,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum HistoryRow {
+pub(crate) enum HistoryRow {
     /// The report of a running worker, with its increment.
     Running(Report),
     /// The same, for a worker that has shut down.
@@ -142,7 +172,7 @@ enum HistoryRow {
     Snapshot(Snapshot),
 }
 
-fn latest_snapshot(rows: &[Row<HistoryRow>]) -> Option<&Snapshot> {
+pub(crate) fn latest_snapshot(rows: &[Row<HistoryRow>]) -> Option<&Snapshot> {
     let snapshots = rows.iter().filter_map(|row| match &row.value {
         Some(HistoryRow::Snapshot(snapshot)) => Some(snapshot),
         _ => None,
@@ -151,7 +181,7 @@ fn latest_snapshot(rows: &[Row<HistoryRow>]) -> Option<&Snapshot> {
 }
 
 /// Adds up the latest snapshot, the later rows up to `last_row`, and the increments in `live`.
-fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> BTreeMap<Scope, Series> {
+pub(crate) fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> BTreeMap<Scope, Series> {
     let snapshot = latest_snapshot(rows);
     let is_wanted = |number| number <= last_row && snapshot.is_none_or(|snapshot| number > snapshot.last_row);
     let stored = rows.iter().filter(|row| is_wanted(row.number)).filter_map(|row| match &row.value {
@@ -166,24 +196,12 @@ fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> BTreeMap<Sco
             *largest = (*largest).max(*tally);
         }
     }
-    let mut scopes: BTreeMap<_, _> = snapshot.iter().flat_map(|snapshot| snapshot.scopes.clone()).collect();
+    let mut scopes: BTreeMap<Scope, Series> =
+        snapshot.iter().flat_map(|snapshot| snapshot.scopes.clone()).collect();
     for ((scope, _, minute), tally) in distinct {
-        add(scopes.entry(scope.clone()).or_default().entry(minute).or_default(), tally);
+        scopes.entry(scope.clone()).or_default().entry(minute).or_default().add(tally);
     }
     scopes
-}
-
-/// Drops the minutes that no chart shows, and merges those that only the day's chart shows.
-fn downsample(series: Series, now: u64) -> Series {
-    let mut retained = Series::new();
-    for (minute, tally) in series {
-        let distance = now.abs_diff(minute);
-        if distance <= Period::Day.minutes() {
-            let period = if distance <= Period::Hour.minutes() { Period::Hour } else { Period::Day };
-            add(retained.entry(period.step_start(minute)).or_default(), tally);
-        }
-    }
-    retained
 }
 
 impl Operator {
@@ -253,23 +271,16 @@ impl Operator {
         }
         Ok(())
     }
+}
 
-    async fn compact_history(&self) -> Result<(), StoreError> {
-        let first = self.call(self.queue()?.list(&HISTORY.queue(), ListKind::Dead, None, 1)).await?;
-        if first.entries.iter().all(|row| row.age < COMPACT_AFTER) {
-            return Ok(());
-        }
-        let rows = HISTORY.read(&self.store).await?;
-        let old: Vec<_> =
-            rows.iter().take_while(|row| row.age >= MIN_COMPACTED_AGE).map(|row| row.number).collect();
-        let Some(&last_row) = old.last() else { return Ok(()) };
-        if latest_snapshot(&rows).is_none_or(|snapshot| snapshot.last_row < last_row) {
-            let now = to_minute(self.now());
-            let scopes =
-                sum(&rows, last_row, &[]).into_iter().map(|(scope, series)| (scope, downsample(series, now)));
-            let scopes = scopes.filter(|(_, series)| !series.is_empty()).take(MAX_SCOPES).collect();
-            HISTORY.append(&self.store, &HistoryRow::Snapshot(Snapshot { last_row, scopes })).await?;
-        }
-        HISTORY.remove(&self.store, &old).await
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tally_is_stored_as_an_array() {
+        let tally = Tally { done: 1, duplicates: 2, failed_attempts: 3, dead_lettered: 4 };
+        assert_eq!(serde_json::to_string(&tally).unwrap(), "[1,2,3,4]");
+        assert_eq!(serde_json::from_str::<Tally>("[1,2,3,4]").unwrap(), tally);
     }
 }

@@ -1,6 +1,6 @@
 //! The worker's side of the [operator](crate::operator) tools.
 //!
-//! The agent acts on the process's [poll](crate::store::local::poll) of the store. It applies an operator's pause,
+//! The agent acts on the process's [poll](crate::process_state::poll) of the store. It applies an operator's pause,
 //! reports the worker's status while an operator watches, records the history, executes redrives, and feeds stored and
 //! redriven messages to the worker. While the worker is idle and nobody watches, it writes nothing.
 
@@ -28,14 +28,16 @@ use crate::operator::index::Upkeep;
 use crate::operator::originals::OriginalSweep;
 use crate::operator::{Operator, RetryCounts, pause};
 use crate::outbox::FillLevel;
+use crate::process_state::poll::{Poller, Snapshot};
 use crate::store::lease_holder::LeaseHolder;
-use crate::store::local::poll::{Poller, Snapshot};
 use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
 use crate::worker::Shared;
 use crate::worker::input::erased::ErasedIncoming;
 use crate::worker::stored::queue_source::QueueSource;
 use crate::worker::stored::{probe, waker};
+use crate::worker_duties::redrive;
+use crate::worker_duties::reports::{remove_reports, report_if_watched};
 
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a starting worker waits to learn whether its scope is paused, and how often it asks.
@@ -167,7 +169,7 @@ impl<'a> OperatorAgent<'a> {
             let counts = Arc::clone(&self.counts.borrow());
             let save = async {
                 status.recorder.save_at_shutdown(&self.operator).await?;
-                self.operator.remove_reports(&counts, status.recorder.report.worker).await
+                remove_reports(&self.operator.store, &counts, status.recorder.report.worker).await
             };
             timeout(&*flow.clock, RELEASE_TIMEOUT, save).await;
         }
@@ -178,7 +180,8 @@ impl<'a> OperatorAgent<'a> {
         let pending = *self.pending.borrow();
         let release_redrives = async {
             if pending.has_redrive {
-                let _ = self.operator.release_redrives(&self.shared.flow.queue, &self.holder).await;
+                let _ =
+                    redrive::release_redrives(&self.operator, &self.shared.flow.queue, &self.holder).await;
             }
         };
         let release_entries = async {
@@ -254,7 +257,7 @@ impl<'a> OperatorAgent<'a> {
             if !flow.mode.get().uses_store() {
                 continue;
             }
-            let reported = self.operator.report_if_watched(&counts, &status.recorder.report).await;
+            let reported = report_if_watched(&self.operator.store, &counts, &status.recorder.report).await;
             if let Err(error) = reported.and(status.recorder.save_if_due(&self.operator).await) {
                 tracing::debug!(%error, "the worker's status can't be stored");
             }
@@ -297,7 +300,9 @@ impl<'a> OperatorAgent<'a> {
         while pending.changed().await.is_ok() {
             let has_redrive = pending.borrow_and_update().has_redrive;
             let result = match has_redrive {
-                true => self.operator.execute_redrives(flow, &self.holder, self.shared.has_order).await,
+                true => {
+                    redrive::execute_redrives(&self.operator, flow, &self.holder, self.shared.has_order).await
+                }
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));
