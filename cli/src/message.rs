@@ -60,7 +60,9 @@ enum Content<'a> {
 
 impl<'a> Content<'a> {
     fn new(bytes: &'a impl AsRef<[u8]>) -> Self {
-        let hex = |_| Self::Hex(bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect());
-        str::from_utf8(bytes.as_ref()).map_or_else(hex, Self::Text)
+        match str::from_utf8(bytes.as_ref()) {
+            Ok(text) => Self::Text(text),
+            Err(_) => Self::Hex(hex::encode(bytes)),
+        }
     }
 }

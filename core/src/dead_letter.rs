@@ -280,7 +280,7 @@ impl DeadLetter {
 /// Returns the ID of the dead letter for a failed operation.
 pub(crate) fn operation_id(key: &DedupKey, generation: Fence) -> String {
     let hash = Sha256::new().chain_update(b"operation\0").chain_update(key.encode());
-    hex(&hash.chain_update(generation.get().to_be_bytes()).finalize())
+    hex::encode(hash.chain_update(generation.get().to_be_bytes()).finalize())
 }
 
 /// Returns the ID of the dead letter for a message that was never claimed. This is not the message's own ID.
@@ -294,7 +294,7 @@ pub(crate) fn message_id(delivery: &Delivery) -> String {
         (Some(_), _) => hash,
     };
     // The events of one message share its position and payload.
-    hex(&hash.chain_update(header_text(delivery, EVENT_HEADER).unwrap_or_default()).finalize())
+    hex::encode(hash.chain_update(header_text(delivery, EVENT_HEADER).unwrap_or_default()).finalize())
 }
 
 /// Returns which event of its message a dead letter is.
@@ -304,15 +304,6 @@ pub(crate) fn event_index(delivery: &Delivery) -> Option<u32> {
 
 fn header_text<'a>(delivery: &'a Delivery, name: &'a str) -> Option<&'a str> {
     std::str::from_utf8(delivery.header(name).flatten().last()?).ok()
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    use fmt::Write;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        // Writing to a String can't fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 /// A dead letter could not be published, or its publication was not confirmed.

@@ -79,9 +79,7 @@ pub(super) struct Locked {
 impl Locked {
     pub(super) fn new(mut rows: Rows) -> Self {
         let mut columns = rows.pop().unwrap_or_default().into_iter();
-        let [hex, schema, setting, is_stale] = std::array::from_fn(|_| columns.next().unwrap_or_default());
-        let bytes =
-            hex.as_bytes().chunks(2).map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok());
+        let [value, schema, setting, is_stale] = std::array::from_fn(|_| columns.next().unwrap_or_default());
         let durability_problem = match setting.as_str() {
             "redo" => Some("MySQL does not sync its commits; set `innodb_flush_log_at_trx_commit = 1`"),
             "binlog" => {
@@ -91,7 +89,7 @@ impl Locked {
             _ => None,
         };
         Self {
-            value: bytes.flatten().collect(),
+            value: hex::decode(value).unwrap_or_default(),
             schema,
             durability_problem,
             has_stale_statements: is_stale == "t",
@@ -281,9 +279,7 @@ impl MysqlStage {
 
 /// Returns the ID and the value of `row` as hexadecimal digits, which need no escaping.
 fn literals(row: &StepRow) -> (String, String) {
-    let digits = row.value.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    let hex = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
-    (row.id.chars().filter(char::is_ascii_hexdigit).collect(), hex)
+    (row.id.chars().filter(char::is_ascii_hexdigit).collect(), hex::encode(&row.value))
 }
 
 /// Rounds up to whole seconds, within the range that every server accepts.

@@ -188,6 +188,6 @@ pub(crate) fn lease_without_key(flow: &Flow, delivery: Option<&Delivery>) -> Lea
         Some(position) => Sha256::digest(format!("{position}{event}")).to_vec(),
         None => Token::random().as_bytes().to_vec(),
     };
-    let id = MessageId::internal(&crate::dead_letter::hex(&id_bytes));
+    let id = MessageId::internal(&hex::encode(id_bytes));
     Lease::unclaimed(flow, DedupKey::new(flow.identifier.scope.clone(), id), position, Mode::Off)
 }

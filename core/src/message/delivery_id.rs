@@ -10,7 +10,6 @@ use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::delivery::Delivery;
-use crate::dead_letter::hex;
 
 /// Carries the number in hexadecimal, while a message is republished for a retry.
 const HEADER: &str = "einmal-delivery-id";
@@ -49,11 +48,11 @@ impl Delivery {
 pub(super) fn text(delivery: &Delivery) -> String {
     let position = delivery.position();
     if position.offset().is_none() {
-        return hex(&delivery.delivery_id().number);
+        return hex::encode(delivery.delivery_id().number);
     }
     // A recreated topic reuses its offsets, but with other timestamps.
     let sent_at = delivery.sent_at().unwrap_or_default().as_micros();
-    hex(Sha256::digest(format!("{position} {sent_at}")).get(..16).unwrap_or_default())
+    hex::encode(Sha256::digest(format!("{position} {sent_at}")).get(..16).unwrap_or_default())
 }
 
 /// Restores the ID of a republished message. The adapter must add [`delivery_id_header`] whenever it requeues the result.

@@ -286,7 +286,7 @@ impl DedupKey {
         // The operation's generation is not hashed, because on an embedded store the attempt after a crash can start
         // a new generation. The encoded key is length-prefixed, so the label cannot be confused with part of it.
         let hash = Sha256::new().chain_update(self.encode()).chain_update(label).finalize();
-        let mut text = crate::dead_letter::hex(&hash);
+        let mut text = hex::encode(hash);
         text.truncate(max_len);
         Ok(text)
     }

@@ -8,7 +8,7 @@ use super::search::Query;
 use super::{Filter, Operator, Result, join_calls};
 use crate::claim::Phase;
 use crate::clock::Timestamp;
-use crate::dead_letter::{DeadLetter, hex};
+use crate::dead_letter::DeadLetter;
 use crate::error::StoreError;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::format::{EVENT_HEADER, ORDERING_KEY_HEADER};
@@ -179,7 +179,7 @@ fn parse_dead_letter(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(S
         if dead_letter.position().offset().is_some() {
             crate::dead_letter::message_id(dead_letter)
         } else {
-            hex(&rand::random::<[u8; 32]>())
+            hex::encode(rand::random::<[u8; 32]>())
         }
     };
     let metadata = Metadata {

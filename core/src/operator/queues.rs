@@ -298,7 +298,7 @@ impl Operator {
         if ahead.is_some() && self.read_entries(&queue, &mut ahead, 1).await?.is_empty() {
             cursor = ahead;
         }
-        Ok(EntryPage { entries, next: cursor.as_deref().map(to_hex) })
+        Ok(EntryPage { entries, next: cursor.as_deref().map(hex::encode) })
     }
 
     /// Returns one entry by its [handle](QueueEntry::handle), or by its ID, which may read the whole queue.
@@ -316,7 +316,7 @@ impl Operator {
         cursor: &mut Option<Bytes>,
         limit: usize,
     ) -> Result<Vec<StoredEntry>, StoreError> {
-        let start = to_hex(cursor.as_deref().unwrap_or_default());
+        let start = hex::encode(cursor.as_deref().unwrap_or_default());
         let (page, delays) =
             self.call(self.queue()?.list_waiting(queue, cursor.take(), limit.min(MAX_PAGE_SIZE))).await?;
         *cursor = page.next;
@@ -351,11 +351,6 @@ fn invalid_cursor() -> InvalidSetting {
     InvalidSetting::new("after", "must be the `next` value of the previous page")
 }
 
-fn to_hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
-}
-
 fn from_hex(text: &str) -> Option<Bytes> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+    hex::decode(text).ok().map(Bytes::from)
 }

@@ -11,7 +11,6 @@ use super::search::{Matches, Query};
 use super::spelling::{Found, Needle};
 use super::{DeadLetterInfo, DeadLetterKind, Group, Operator, Result, grouping};
 use crate::clock::Timestamp;
-use crate::dead_letter::hex;
 use crate::error::InvalidSetting;
 use crate::message::id::DedupKey;
 use crate::store::queue::QueueName;
@@ -203,7 +202,7 @@ impl Selection {
             hash.update(format!("{queue}\0{}\0", part.dead_letters.len()));
             part.dead_letters.iter().for_each(|(number, _)| hash.update(number.to_be_bytes()));
         }
-        hex(&hash.finalize())
+        hex::encode(hash.finalize())
     }
 
     /// Narrows the selection to the newest dead letter of each queue.

@@ -63,7 +63,7 @@ impl Needle {
         fold_case(text.trim()) == self.0
             || self.0.parse().is_ok_and(|number: i32| key == number.to_be_bytes())
             || self.0.parse().is_ok_and(|number: i64| key == number.to_be_bytes())
-            || self.0.strip_prefix("0x").is_some_and(|digits| digits == crate::dead_letter::hex(key))
+            || self.0.strip_prefix("0x").is_some_and(|digits| digits == hex::encode(key))
     }
 
     fn find_encoded(&self, bytes: &[u8], depth: u8) -> Found {

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use crate::{manual, read, root};
 
-/// Einmal needs newer versions of the first three, and does not use the last.
+/// Einmal needs newer versions of the first three, but not of the last.
 const LOCKED: [(&str, &str); 4] =
     [("bytes", "1.7.1"), ("serde_json", "1.0.117"), ("tracing", "0.1.40"), ("hex", "0.4.2")];
 

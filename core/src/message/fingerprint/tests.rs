@@ -68,7 +68,7 @@ fn fingerprint_with_a_context_matches_its_golden_value() {
     let plain = FingerprintPolicy::Message.of(&record).unwrap();
     let fingerprint = plain.with_context(&Context::from_broker(&record, Address::Whole));
     assert_eq!(
-        (fingerprint.version, crate::dead_letter::hex(&fingerprint.digest).as_str()),
+        (fingerprint.version, hex::encode(fingerprint.digest).as_str()),
         (33, "e6a9d8dbd2b2941a6b6c47bf7910f0a6c063747856a0e67e1b02e06ce5573d83")
     );
 }

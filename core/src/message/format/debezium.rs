@@ -20,7 +20,6 @@ use sha2::{Digest, Sha256};
 
 use super::connect::{Unwrapped, read_object};
 use super::{Decoded, Event, Format, Undecoded};
-use crate::dead_letter::hex;
 use crate::message::delivery::Delivery;
 use crate::message::payload;
 
@@ -174,7 +173,7 @@ impl Change<'_> {
                 add(self.occurrence(delivery)?.as_bytes());
             }
         }
-        Some(format!("debezium:{schema}.{table}:{place}:{op}:{}", hex(hash.finalize().get(..16)?)))
+        Some(format!("debezium:{schema}.{table}:{place}:{op}:{}", hex::encode(hash.finalize().get(..16)?)))
     }
 
     /// Returns the new row's columns that are not null, with their values as JSON.

@@ -11,7 +11,6 @@ use super::envelope::Envelope;
 use super::{
     Decoded, Event, Format, MAX_DECODED_SIZE, MAX_EVENTS, MAX_SPLIT_SIZE, OriginalId, Part, too_large,
 };
-use crate::dead_letter::hex;
 use crate::error::{ErrorChain, InvalidSetting};
 use crate::message::delivery::Delivery;
 use crate::message::identify::{NotNow, Undecoded};
@@ -108,7 +107,7 @@ fn split(original: &Delivery, events: Vec<Event>) -> Result<Vec<Delivery>, Strin
     let payload: &[u8] = original.payload().map(AsRef::as_ref).unwrap_or_default();
     let digest: [u8; 32] = Sha256::digest(payload).into();
     let id = OriginalId { hash: digest.first_chunk().copied().unwrap_or_default(), len: payload.len() };
-    let hash = hex(&id.order().to_be_bytes());
+    let hash = hex::encode(id.order().to_be_bytes());
     let envelope = Envelope::new(original.json().unwrap_or(&Bytes::new()), &events);
     let mut events = (0..).zip(events.into_iter().map(|event| event.with_envelope(envelope.clone())));
     if let Some(selected) = selected_index(original, &hash) {
@@ -136,7 +135,7 @@ pub(crate) fn is_unsplit_event(delivery: &Delivery) -> bool {
 }
 
 pub(crate) fn short_hash(bytes: &[u8]) -> String {
-    hex(Sha256::digest(bytes).get(..8).unwrap_or_default())
+    hex::encode(Sha256::digest(bytes).get(..8).unwrap_or_default())
 }
 
 fn selected_index(delivery: &Delivery, payload_hash: &str) -> Option<u32> {

@@ -8,7 +8,6 @@ use sha2::{Digest, Sha256};
 
 use super::Undecoded;
 use super::envelope::Envelope;
-use crate::dead_letter::hex;
 use crate::message::id::{MAX_LEN, check};
 
 /// An event that a [`Format`](super::Format) has decoded. `Debug` shows only its size.
@@ -77,7 +76,7 @@ impl Event {
         let id = id.into();
         // A blank ID must stay unusable, because unrelated events would share its hash.
         let is_kept = id.trim().is_empty() || check("message id", &id, MAX_LEN).is_ok();
-        self.0.id = Some(if is_kept { id } else { format!("sha256:{}", hex(&Sha256::digest(id))) });
+        self.0.id = Some(if is_kept { id } else { format!("sha256:{}", hex::encode(Sha256::digest(id))) });
         self
     }
 

@@ -9,7 +9,6 @@ use sha2::{Digest, Sha256};
 use super::normalize::normalize_id;
 use super::qualify::hash_if_too_long;
 use super::{IdError, MissingIdPolicy};
-use crate::dead_letter::hex;
 use crate::message::delivery::Delivery;
 use crate::message::delivery_id;
 use crate::message::fingerprint::event_type;
@@ -69,5 +68,5 @@ fn content_hash(delivery: &Delivery) -> String {
         hash.update(part.map_or(u64::MAX, |part| part.len() as u64).to_be_bytes());
         hash.update(part.unwrap_or_default());
     }
-    hex(&hash.finalize())
+    hex::encode(hash.finalize())
 }

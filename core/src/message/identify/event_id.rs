@@ -3,7 +3,6 @@
 use sha2::{Digest, Sha256};
 
 use super::normalize::normalize_id;
-use crate::dead_letter::hex;
 use crate::message::cloud_event::Identity;
 use crate::message::id::{InvalidId, MAX_LEN, MessageId, check};
 
@@ -25,7 +24,7 @@ pub(crate) fn event_id(event: &Identity<'_>) -> Result<MessageId, InvalidId> {
     }
     let len = u64::try_from(source.len()).unwrap_or(u64::MAX).to_be_bytes();
     let hash = Sha256::new().chain_update(len).chain_update(source).chain_update(id);
-    let mut long = format!("ce-sha256:{}:", hex(&hash.finalize()));
+    let mut long = format!("ce-sha256:{}:", hex::encode(hash.finalize()));
     for character in source.chars() {
         if long.len() + character.len_utf8() > MAX_LEN {
             break;

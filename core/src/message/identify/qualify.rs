@@ -7,7 +7,6 @@ use sha2::{Digest, Sha256};
 use super::IdSource;
 use super::frameworks::is_envelope;
 use super::payload_reader::PayloadReader;
-use crate::dead_letter::hex;
 use crate::message::delivery::Delivery;
 use crate::message::id::{InvalidId, MAX_LEN, MessageId};
 
@@ -56,7 +55,7 @@ pub(super) fn hash_if_too_long(id: &str) -> Result<MessageId, InvalidId> {
     if id.len() <= MAX_LEN {
         MessageId::new(id)
     } else {
-        MessageId::new(format!("sha256:{}", hex(&Sha256::digest(id))))
+        MessageId::new(format!("sha256:{}", hex::encode(Sha256::digest(id))))
     }
 }
 

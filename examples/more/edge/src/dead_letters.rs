@@ -63,22 +63,13 @@ impl DeadLetters for DeadLetterFile {
             "at": dead_letter.last_at.as_micros(),
             "attempts": dead_letter.attempts,
             // The payload is hex-encoded, because it may not be valid text.
-            "hex": hex(payload),
+            "hex": hex::encode(payload),
             "cut_from": cut_from.map(|len| String::from_utf8_lossy(len)),
         });
         let appended = tokio::task::block_in_place(|| self.append(&format!("{line}\n")));
         appended
             .map_err(|error| DeadLetterError::new("could not write the dead-letter file").with_source(error))
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-        // Writing to a String can't fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 /// Checks that the file is writable, so that a wrong path is reported at start-up.

@@ -14,11 +14,7 @@ pub(in crate::webhook) fn is_pointer(text: &str) -> bool {
 }
 
 pub(super) fn hash(bytes: &[u8]) -> String {
-    to_hex(&Sha256::digest(bytes))
-}
-
-pub(super) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(bytes))
 }
 
 /// Hashes a JSON value independently of member order. RFC 8785 is not used, because it rounds large numeric IDs to

@@ -36,7 +36,7 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
     let secret = secret.ok_or(Refused::Signature)?;
     if webhook.member("event").is_some_and(|event| event == "endpoint.url_validation") {
         let plain = webhook.id_at("/payload/plainToken").ok_or(Refused::Events)?;
-        let encrypted = ids::to_hex(&Webhook::sign(secret, &[plain.as_bytes()]));
+        let encrypted = hex::encode(Webhook::sign(secret, &[plain.as_bytes()]));
         let body = json!({ "plainToken": plain, "encryptedToken": encrypted });
         return Ok(Verified::Handshake(Answer::json(body.to_string())));
     }
