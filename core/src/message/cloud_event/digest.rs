@@ -1,6 +1,8 @@
 //! Computes a CloudEvent's fingerprint from its type and data, so that it is independent of content mode and protocol
 //! binding.
 
+use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
+use base64::{Engine, alphabet};
 use serde::Deserialize;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -80,28 +82,17 @@ pub(crate) fn is_json(content_type: Option<&[u8]>) -> bool {
     })
 }
 
-/// Decodes base64 in the standard alphabet, with or without padding.
+/// Decodes base64 in the standard alphabet. It ignores any padding, and the bits at the end that fill no byte, because
+/// stored fingerprints depend on that.
 pub(crate) fn decode_base64(text: &str) -> Option<Vec<u8>> {
-    let digits = text.trim_end_matches('=');
-    let mut bytes = Vec::with_capacity(digits.len());
-    let mut bits = 0_u32;
-    let mut bit_count = 0_u32;
-    for digit in digits.bytes() {
-        let value = match digit {
-            b'A'..=b'Z' => digit - b'A',
-            b'a'..=b'z' => digit - b'a' + 26,
-            b'0'..=b'9' => digit - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => return None,
-        };
-        (bits, bit_count) = ((bits & 0xff) << 6 | u32::from(value), bit_count + 6);
-        if bit_count >= 8 {
-            bit_count -= 8;
-            bytes.push(u8::try_from(bits >> bit_count & 0xff).ok()?);
-        }
+    static BASE64: GeneralPurpose =
+        GeneralPurpose::new(&alphabet::STANDARD, NO_PAD.with_decode_allow_trailing_bits(true));
+    let mut digits = text.trim_end_matches('=');
+    // A single digit after the last group fills no byte either, but the library has no setting to ignore it.
+    if digits.len() % 4 == 1 {
+        digits = digits.strip_suffix(|digit: char| alphabet::STANDARD.as_str().contains(digit))?;
     }
-    Some(bytes)
+    BASE64.decode(digits).ok()
 }
 
 #[cfg(test)]
@@ -154,6 +145,36 @@ mod tests {
             event,
             structured_event(r#"{"type":"t","data":1,"time":"2018-04-05T03:56:24Z","id":"1"}"#)
         );
+    }
+
+    /// These are the results of 0.1.10. Other results would change the fingerprints of stored events.
+    #[test]
+    fn irregular_base64_is_decoded_as_in_earlier_versions() {
+        let accepted: [(&str, &[u8]); 14] = [
+            ("", b""),
+            ("====", b""),
+            ("+/+/", b"\xfb\xff\xbf"),
+            // Missing, partial and excess padding.
+            ("YQ", b"a"),
+            ("YQ=", b"a"),
+            ("YQ==", b"a"),
+            ("YQ=====", b"a"),
+            ("YWJj=", b"abc"),
+            // Stray bits in the last digit.
+            ("YR==", b"a"),
+            ("YWL", b"ab"),
+            // A single digit after the last group.
+            ("Y", b""),
+            ("YWJjZ", b"abc"),
+            ("YWJj/===", b"abc"),
+            ("YWJjYWJjYWJj+", b"abcabcabc"),
+        ];
+        for (text, bytes) in accepted {
+            assert_eq!(decode_base64(text).as_deref(), Some(bytes), "{text:?}");
+        }
+        for text in ["=YQ", "YQ==YQ==", "YQ==Y", "YWJ=Z", " YQ", "YW Jj", "YWJj\n", "YQ==\n", "-_-_", "YWJj-", "YWJé"] {
+            assert_eq!(decode_base64(text), None, "{text:?}");
+        }
     }
 
     #[test]

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use percent_encoding::percent_decode_str;
+
 use crate::message::identify::IdError;
 
 const BAD_QUOTING: IdError = IdError::Malformed("an attribute of the event is not a valid quoted string");
@@ -17,15 +19,12 @@ pub(super) fn decode(value: &str) -> Result<Cow<'_, str>, IdError> {
     if !value.contains('%') {
         return Ok(value);
     }
-    let mut decoded = Vec::with_capacity(value.len());
-    let mut bytes = value.bytes();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'%' => decoded.push(hex_digit(bytes.next())? << 4 | hex_digit(bytes.next())?),
-            other => decoded.push(other),
-        }
+    // The library keeps an invalid escape as it is, which would give `%zz` and `%25zz` the same ID.
+    if !value.split('%').skip(1).all(starts_with_two_hex_digits) {
+        return Err(BAD_PERCENT_ENCODING);
     }
-    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| BAD_PERCENT_ENCODING)
+    let decoded = percent_decode_str(&value).decode_utf8().map_err(|_| BAD_PERCENT_ENCODING)?;
+    Ok(Cow::Owned(decoded.into_owned()))
 }
 
 fn unquote(quoted: &str) -> Result<String, IdError> {
@@ -42,9 +41,8 @@ fn unquote(quoted: &str) -> Result<String, IdError> {
     characters.next().map_or(Ok(text), |_| Err(BAD_QUOTING))
 }
 
-fn hex_digit(byte: Option<u8>) -> Result<u8, IdError> {
-    let hex_digit = byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or(BAD_PERCENT_ENCODING)?;
-    u8::try_from(hex_digit).map_err(|_| BAD_PERCENT_ENCODING)
+fn starts_with_two_hex_digits(text: &str) -> bool {
+    text.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
 }
 
 #[cfg(test)]
@@ -67,6 +65,17 @@ mod tests {
         }
         // The specification requires the overlong encoding of a space (`%C0%A0`) to be rejected.
         for broken in ["%C0%A0", "%", "%4", "%zz", "%+1", "%ff", r#"""#, r#""a"#, r#""a\"#, r#""a"b"#] {
+            assert!(matches!(decode(broken), Err(IdError::Malformed(_))), "{broken}");
+        }
+    }
+
+    /// These are the results of 0.1.10. Other results would change the IDs of stored events.
+    #[test]
+    fn irregular_escapes_are_decoded_as_in_earlier_versions() {
+        for (encoded, expected) in [("a+b%20", "a+b "), (" é%c3%A9 ", " éé "), ("%00%0a", "\0\n"), ("%25%25", "%%")] {
+            assert_eq!(decode(encoded).unwrap(), expected, "{encoded}");
+        }
+        for broken in ["%%41", "%4%41", "%41%", "%4g", "% 1", "%é", "%u00e9", "%C3", "%ED%A0%80"] {
             assert!(matches!(decode(broken), Err(IdError::Malformed(_))), "{broken}");
         }
     }
