@@ -7,11 +7,6 @@ use std::borrow::Cow;
 const MAX_DEPTH: u8 = 4;
 /// A shorter text occurs by chance, in random bytes or at the end of a truncated error.
 const MIN_DISTINCTIVE_LEN: usize = 8;
-/// The names that HTML has for the characters from U+00C0 to U+00FF.
-const LATIN_1_ENTITIES: &str = "Agrave Aacute Acirc Atilde Auml Aring AElig Ccedil Egrave Eacute Ecirc Euml Igrave Iacute Icirc Iuml ETH \
-    Ntilde Ograve Oacute Ocirc Otilde Ouml times Oslash Ugrave Uacute Ucirc Uuml Yacute THORN szlig agrave \
-    aacute acirc atilde auml aring aelig ccedil egrave eacute ecirc euml igrave iacute icirc iuml eth ntilde \
-    ograve oacute ocirc otilde ouml divide oslash ugrave uacute ucirc uuml yacute thorn yuml";
 /// None of these is a top-level domain, so an email address ends before them.
 const FILE_EXTENSIONS: [&str; 10] =
     [".pdf", ".csv", ".txt", ".json", ".xml", ".htm", ".eml", ".png", ".jpg", ".xls"];
@@ -211,7 +206,7 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
         let escape = match mark {
             "\\" => backslash_escape(rest),
             "&" => entity(rest),
-            _ => rest.split_at_checked(2).and_then(|(digits, rest)| Some((code_point(digits, 16)?, rest))),
+            _ => rest.split_at_checked(2).and_then(|(digits, rest)| Some((code_point(digits)?, rest))),
         };
         let Some((c, rest)) = escape else { continue };
         unescaped.extend(before.bytes());
@@ -225,8 +220,8 @@ fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(unescaped)
 }
 
-fn code_point(digits: &str, radix: u32) -> Option<char> {
-    char::from_u32(u32::from_str_radix(digits, radix).ok()?)
+fn code_point(hex_digits: &str) -> Option<char> {
+    char::from_u32(u32::from_str_radix(hex_digits, 16).ok()?)
 }
 
 /// Works like `split_once`, but looks only a few bytes ahead, so that a search takes linear time.
@@ -242,7 +237,7 @@ fn backslash_escape(text: &str) -> Option<(char, &str)> {
         Some((u16::from_str_radix(digits, 16).ok()?, rest))
     }
     if let Some((digits, rest)) = text.strip_prefix("u{").and_then(|text| split_near(text, b'}')) {
-        return Some((code_point(digits, 16)?, rest));
+        return Some((code_point(digits)?, rest));
     }
     match text.split_at_checked(1)? {
         ("n" | "r" | "t" | "b" | "f", rest) => Some((' ', rest)),
@@ -261,24 +256,28 @@ fn backslash_escape(text: &str) -> Option<(char, &str)> {
 /// The same, for the text after an ampersand.
 fn entity(text: &str) -> Option<(char, &str)> {
     let (name, rest) = split_near(text, b';')?;
-    let c = match (name, name.strip_prefix("#x").or_else(|| name.strip_prefix("#X"))) {
-        ("amp", _) => '&',
-        ("apos" | "rsquo", _) => '\'',
-        ("quot", _) => '"',
-        ("lt", _) => '<',
-        ("gt", _) => '>',
-        ("nbsp", _) => ' ',
-        ("commat", _) => '@',
-        ("period", _) => '.',
-        ("plus", _) => '+',
-        ("OElig" | "oelig", _) => 'œ',
-        ("Scaron" | "scaron", _) => 'š',
-        ("Yuml", _) => 'ÿ',
-        (_, Some(digits)) => code_point(digits, 16)?,
-        _ if !name.starts_with('#') => {
-            LATIN_1_ENTITIES.split(' ').zip('À'..='ÿ').find(|(known, _)| *known == name)?.1
-        }
-        _ => code_point(name.strip_prefix('#')?, 10)?,
-    };
+    // An unknown entity is returned unchanged, and so is not a single character.
+    let c: char = html_escape::decode_html_entities(&format!("&{name};")).parse().ok()?;
     Some((c, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_found_behind_html_entities() {
+        for (text, html) in [
+            ("Jörg O'Neil", "J&Ouml;RG&nbsp;O&rsquo;Neil"),
+            ("Jörg O'Neil", "J&#246;rg&#x20;O&#X27;Neil"),
+            ("a+b@example.com", "&lt;a&plus;b&commat;example&period;com&gt;"),
+            ("Œuvre Šÿß", "&OElig;uvre &Scaron;&Yuml;&szlig;"),
+            ("Łukasz Dvořák", "&Lstrok;ukasz Dvo&rcaron;&aacute;k"),
+            ("Jörg", "J&amp;ouml;rg"),
+            ("R&D; Jörg", "R&D; J&ouml;rg"),
+            ("A&B&C", "A&B&amp;C"),
+        ] {
+            assert_eq!(Needle::new(text).find(html.as_bytes()), Found::Whole, "{html}");
+        }
+    }
 }
