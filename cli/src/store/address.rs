@@ -123,19 +123,14 @@ fn raw_address(global: &GlobalArgs) -> Result<OsString> {
     }
 }
 
-/// Extracts the address from a file's contents. Accepts UTF-8 or UTF-16, comments, quotes, and a shell assignment to
-/// `EINMAL_STORE`.
+/// Extracts the address from a file's contents. Accepts UTF-8, UTF-16 with a byte order mark, comments, quotes, and a
+/// shell assignment to `EINMAL_STORE`.
 fn address_in_file(bytes: &[u8]) -> Result<String> {
-    use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
-    // A byte order mark overrides this guess.
-    let encoding = match bytes {
-        [0, ..] => UTF_16BE,
-        [_, 0, ..] => UTF_16LE,
-        _ => UTF_8,
-    };
-    let (text, _, is_broken) = encoding.decode(bytes);
-    if is_broken {
-        bail!("the file is neither UTF-8 nor UTF-16");
+    // A byte order mark overrides this encoding.
+    let (text, _, is_broken) = encoding_rs::UTF_8.decode(bytes);
+    // UTF-16 without the mark has null bytes. Its address would be taken for a directory, whose name errors show.
+    if is_broken || text.contains('\0') {
+        bail!("the file must be UTF-8, or UTF-16 with a byte order mark");
     }
     let lines = text.split(['\r', '\n']).map(unquoted);
     let mut lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -187,11 +182,12 @@ mod tests {
         for text in
             ["a b", "\u{feff}a b\r\n", "\n \"a b\" \n\n", "# prod\ra b\r", "export EINMAL_STORE='a b'\n"]
         {
-            let wide = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
+            let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
+            let wide = |order: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(order).collect();
             for bytes in [text.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
                 assert_eq!(address_in_file(&bytes).unwrap(), "a b", "{bytes:?}");
             }
         }
-        [&b"\n"[..], b"a\nb", b"a\xe4"].iter().for_each(|bytes| assert!(address_in_file(bytes).is_err()));
+        [&b"\n"[..], b"a\nb", b"a\xe4", b"a\0b\0", b"\0a\0b"].iter().for_each(|bytes| assert!(address_in_file(bytes).is_err()));
     }
 }

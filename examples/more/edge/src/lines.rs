@@ -1,10 +1,10 @@
-//! Splits the input into one line per event, with a length limit. Files may be UTF-8 or UTF-16, with any line ending,
-//! and may contain a JSON array or pretty-printed objects.
+//! Splits the input into one line per event, with a length limit. Files may be UTF-8, or UTF-16 with a byte order mark.
+//! They may have any line ending, and may contain a JSON array or pretty-printed objects.
 
 use std::collections::VecDeque;
 use std::io;
 
-use encoding_rs::{Decoder, UTF_16BE, UTF_16LE};
+use encoding_rs::{Decoder, Encoding, UTF_8};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The maximum line length in bytes. Longer lines are truncated.
@@ -77,14 +77,14 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         let mut file = Self::from_socket(reader);
         while file.text.len() < BYTE_ORDER_MARK.len() && file.read().await? {}
         let first_bytes: Vec<u8> = file.text.drain(..).collect();
-        file.utf16 = match first_bytes[..] {
-            [0xff, 0xfe, ..] | [b'{' | b'[', 0, ..] => Some(UTF_16LE.new_decoder()),
-            [0xfe, 0xff, ..] | [0, b'{' | b'[', ..] => Some(UTF_16BE.new_decoder()),
-            [0x1f, 0x8b, 8, ..] | [b'P', b'K', 3, ..] | [0x28, 0xb5, 0x2f, ..] => {
-                return Err(io::Error::other("the input is compressed (gzip, zip or zstd): unpack it first"));
-            }
-            _ => None,
-        };
+        if matches!(first_bytes[..], [0x1f, 0x8b, 8, ..] | [b'P', b'K', 3, ..] | [0x28, 0xb5, 0x2f, ..]) {
+            return Err(io::Error::other("the input is compressed (gzip, zip or zstd): unpack it first"));
+        }
+        if let Some((encoding, _)) = Encoding::for_bom(&first_bytes)
+            && encoding != UTF_8
+        {
+            file.utf16 = Some(encoding.new_decoder());
+        }
         file.decode(first_bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&first_bytes));
         while file.text.make_contiguous().trim_ascii().len() < 2
             && file.text.len() < MAX_LINE
@@ -228,7 +228,8 @@ mod tests {
             format!("\u{feff}\n{:#}\n", serde_json::json!(values)),
             format!("{:#}\n{:#}\n", values[0], values[1]),
         ] {
-            let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
+            let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
+            let utf16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect();
             for saved in [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
                 let lines = all(Lines::from_file(trickle(saved)).await.unwrap()).await;
                 let read = lines
