@@ -5,16 +5,16 @@
 //! modules, which re-exports items of all layers. Other modules must not use those re-exports (`crate::Mode`),
 //! because such a path hides which layer it refers to.
 
-mod lexer;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
-use lexer::Token;
+use tokens::{Token, tokenize};
 
 /// The layers of `core` with their top-level modules, lowest first. ARCHITECTURE.md describes them.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -63,7 +63,8 @@ impl<'a> LayerChecker<'a> {
     fn check_file(&mut self, file: &str, module: &[&str]) -> Result<()> {
         let source =
             fs::read_to_string(self.src.join(file)).with_context(|| format!("cannot read {file}"))?;
-        let tokens = without_test_code(&lexer::tokenize(&source));
+        let tokens = tokenize(&source).map_err(|error| anyhow!("cannot parse {file}: {error}"))?;
+        let tokens = without_test_code(&tokens);
         // The enclosing inline modules, each with the brace depth at which it was declared.
         let mut inline_modules: Vec<(&str, usize)> = Vec::new();
         let mut brace_depth = 0;
