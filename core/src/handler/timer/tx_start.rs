@@ -43,6 +43,7 @@ pub(crate) trait TxGate: Sync {
 
 /// What a run needs to begin its transaction, and what came of that.
 pub(super) struct TxStart<'a> {
+    /// `None` for a run without flow control.
     gate: Option<&'a dyn TxGate>,
     /// The run's permission to hold a connection.
     slot: OnceLock<TxSlot>,
@@ -61,7 +62,10 @@ impl TxStart<'_> {
 impl<'a> AttemptTimer<'a> {
     /// Passes on what the start of the run has acquired. Without a `slot`, a transaction gets one from `gate`.
     pub(crate) fn with_slot(mut self, slot: Option<TxSlot>, gate: &'a dyn TxGate) -> Self {
-        self.tx_start.slot = slot.map(OnceLock::from).unwrap_or_default();
+        self.tx_start.slot = match slot {
+            Some(slot) => OnceLock::from(slot),
+            None => OnceLock::new(),
+        };
         self.tx_start.gate = Some(gate);
         self
     }
@@ -95,47 +99,47 @@ impl<'a> AttemptTimer<'a> {
         claim: &Claim,
         contexts: &[Context],
     ) -> Result<S::Tx, StoreError> {
-        contexts.iter().try_for_each(|context| context.held().journal.begin_tx())?;
+        for context in contexts {
+            context.held().journal.begin_tx()?;
+        }
         let elapsed = self.pause();
-        let deny = |hold| {
-            self.resume(elapsed);
-            self.tx_start.hold.get_or_init(|| hold);
-            let reason = "the message was held back before its transaction, and no attempt is counted";
-            StoreError::new(StoreErrorKind::Unavailable, reason).without_advice()
-        };
 
         // 1. Get a slot, unless the run already has one.
-        if self.slot().is_none()
-            && let Some(capacity) = store.tx_capacity()
-            && let Some(gate) = self.tx_start.gate
-        {
-            let slot = gate.acquire(capacity, self.has_started()).await.map_err(deny)?;
-            self.tx_start.slot.get_or_init(|| slot);
+        if let Err(hold) = self.acquire_slot(store).await {
+            return Err(self.deny(hold, elapsed));
         }
         if let Some(slot) = self.slot() {
-            slot.record_run(&claim.key, self.clock.monotonic().saturating_sub(elapsed), self.limit);
+            let started_at = self.clock.monotonic().saturating_sub(elapsed);
+            slot.record_run(&claim.key, started_at, self.limit);
         }
 
         // 2. Get a connection from the pool, and begin.
         let _waiting = self.activity.map(|activity| activity.waiting(Wait::Transaction));
-        let deadline = self.limit.max(claim.rules.lease);
-        let begin = async {
-            if contexts.first().is_some_and(|first| first.held().provisional.is_some()) {
-                return provisional::begin(store, contexts, self.limit).await;
-            }
-            let others: Vec<_> = contexts.iter().skip(1).map(Context::claim).collect();
-            store.begin_for_many(claim, &others, self.limit).await
-        };
-        let begun = timeout(self.clock, deadline, begin).await;
-
-        // 3. Check the message again, because even a run with a slot waits if the rest of the program holds the pool.
+        let max_wait = self.limit.max(claim.rules.lease);
+        let begun = timeout(self.clock, max_wait, begin_in_store(store, claim, contexts, self.limit)).await;
         let has_transaction = matches!(begun, Some(Ok(_)));
         if has_transaction && let Some(slot) = self.slot() {
             slot.record_transaction();
         }
-        self.check_after_wait(contexts, has_transaction).map_err(deny)?;
+
+        // 3. Check the message again, because even a run with a slot waits if the rest of the program holds the pool.
+        if let Err(hold) = self.check_after_wait(contexts, has_transaction) {
+            return Err(self.deny(hold, elapsed));
+        }
         self.resume(elapsed);
-        begun.unwrap_or_else(|| Err(timeout_error(deadline)))
+        begun.unwrap_or_else(|| Err(timeout_error(max_wait)))
+    }
+
+    /// Waits for a slot, if the run has none and the store limits its transactions.
+    async fn acquire_slot<S: TransactionalStore>(&self, store: &S) -> Result<(), Hold> {
+        if self.slot().is_some() {
+            return Ok(());
+        }
+        let Some(capacity) = store.tx_capacity() else { return Ok(()) };
+        let Some(gate) = self.tx_start.gate else { return Ok(()) };
+        let slot = gate.acquire(capacity, self.has_started()).await?;
+        self.tx_start.slot.get_or_init(|| slot);
+        Ok(())
     }
 
     /// Holds back a message that was paused or has expired while it waited. A handler that has started may finish.
@@ -149,4 +153,28 @@ impl<'a> AttemptTimer<'a> {
         }
         if has_transaction { gate.check_expiry(contexts) } else { Ok(()) }
     }
+
+    /// Records why the run gets no transaction, resumes the timer, and returns the error that ends the run.
+    fn deny(&self, hold: Hold, elapsed: Duration) -> StoreError {
+        self.resume(elapsed);
+        // If the run was denied before, the first reason stays.
+        self.tx_start.hold.get_or_init(|| hold);
+        let reason = "the message was held back before its transaction, and no attempt is counted";
+        StoreError::new(StoreErrorKind::Unavailable, reason).without_advice()
+    }
+}
+
+/// Begins the kind of transaction that the claims of `contexts` need. The first context has `claim`.
+async fn begin_in_store<S: TransactionalStore>(
+    store: &S,
+    claim: &Claim,
+    contexts: &[Context],
+    time_limit: Duration,
+) -> Result<S::Tx, StoreError> {
+    let is_provisional = contexts.first().is_some_and(|first| first.held().provisional.is_some());
+    if is_provisional {
+        return provisional::begin(store, contexts, time_limit).await;
+    }
+    let other_claims: Vec<_> = contexts.iter().skip(1).map(Context::claim).collect();
+    store.begin_for_many(claim, &other_claims, time_limit).await
 }
