@@ -125,23 +125,18 @@ impl ConsumerState {
             sleep(PREPARATION_GRACE).await;
         };
         tokio::select! {
-            prepared = Box::pin(self.prepare(&connection)) => if let Err(ended) = prepared {
-                return ended;
-            },
+            prepared = Box::pin(self.prepare(&connection)) => {
+                if let Err(ended) = prepared {
+                    return ended;
+                }
+            }
             () = stopped => return ChannelEnd::Shutdown,
         }
         let lease = self.reader_lease();
-        let mut consume = Box::pin(self.consume(&connection, lease.as_ref()));
         let consumed = match &lease {
-            None => (&mut consume).await,
-            Some(lease) => tokio::select! {
-                consumed = &mut consume => consumed,
-                never = lease.maintain() => match never {},
-            },
+            Some(lease) => self.consume_under_lease(&connection, lease).await,
+            None => Box::pin(self.consume(&connection, None)).await,
         };
-        drop(consume);
-        // If the broker does not have the messages back yet, the next reader waits for that.
-        OptionFuture::from(lease.as_ref().map(ReaderLease::release)).await;
         match consumed {
             Ok(()) => {
                 self.broker.close(connection).await;
@@ -156,7 +151,8 @@ impl ConsumerState {
     async fn prepare(&self, connection: &Connection) -> Result<(), ChannelEnd> {
         self.check_delays().await?;
         if self.origin.get().is_none() {
-            let _ = self.origin.set(super::origin::origin(&self.broker, &self.config).await);
+            let origin = super::origin::origin(&self.broker, &self.config).await;
+            let _ = self.origin.set(origin);
         }
         // Ask again on each connection, because the permissions or the broker may have changed.
         self.inspection().are_stats_refused = false;
@@ -170,13 +166,26 @@ impl ConsumerState {
     /// Checks that the broker supports delayed retries, if they are configured. Otherwise it would redeliver requeued
     /// messages immediately, in an endless loop.
     async fn check_delays(&self) -> Result<(), ChannelEnd> {
-        let Some(delays) = self.config.delays.as_ref().filter(|delays| delays.uses_broker_delays()) else {
+        let Some(delays) = &self.config.delays else { return Ok(()) };
+        if !delays.uses_broker_delays() {
             return Ok(());
-        };
+        }
         let version = Wire::version(&self.broker).await.map_err(|error| ChannelEnd::Lost(error.into()))?;
         delays.check_version(&version).map_err(ChannelEnd::Fatal)
     }
 
+    /// Consumes while it maintains the lease, and releases the lease when the channel has ended.
+    async fn consume_under_lease(&self, connection: &Connection, lease: &ReaderLease) -> Result<(), ChannelError> {
+        let consumed = tokio::select! {
+            consumed = Box::pin(self.consume(connection, Some(lease))) => consumed,
+            never = lease.maintain() => match never {},
+        };
+        // If the broker does not have the messages back yet, the next reader waits for that.
+        lease.release().await;
+        consumed
+    }
+
+    /// Opens a channel, and runs all of its tasks until one of them ends it.
     async fn consume(
         &self,
         connection: &Connection,
@@ -189,7 +198,7 @@ impl ConsumerState {
         let prefetch = self.ack_context.window.start_channel();
         self.broker.with_timeout(channel.basic_qos(prefetch, BasicQosOptions::default())).await?;
         let subscription = Arc::new(Subscription::new(prefetch));
-        let (consumers, new_consumers) = mpsc::unbounded_channel();
+        let (consumer_sender, new_consumers) = mpsc::unbounded_channel();
         let (progress_sender, progress_requests) = mpsc::unbounded_channel();
         let sampler = ChannelSampler {
             state: self,
@@ -218,12 +227,26 @@ impl ConsumerState {
         };
         let ended = tokio::select! {
             ended = self.dispatch_and_acknowledge(&mut deliveries) => ended,
-            lost = self.subscribe_while_store_is_available(connection, &channel, &subscription, lease, consumers) => Err(lost),
+            lost = self.subscribe_while_store_is_available(connection, &channel, &subscription, lease, consumer_sender) => Err(lost),
             lost = self.watch_lease(lease, &subscription) => Err(lost),
             lost = self.monitor(connection, &subscription, lease) => Err(lost),
             lost = self.keep_topology(connection, is_bound) => Err(lost),
             never = Box::pin(sampler.run()) => match never {},
         };
+        self.end_deliveries(&deliveries);
+        match ended {
+            Ok(()) => Ok(deliveries.consumers.close(subscription.tag()).await?),
+            Err(lost) => {
+                let Some(consumer) = &mut deliveries.consumers.current else { return Err(lost) };
+                // Prefer the error from the delivery stream, which is the most specific one.
+                let stream_error = consumer_error(consumer).await;
+                Err(stream_error.unwrap_or(lost))
+            }
+        }
+    }
+
+    /// Withdraws the deliveries and the reports of a channel that has ended.
+    fn end_deliveries(&self, deliveries: &ChannelDeliveries<'_>) {
         if let Some(samples) = &self.samples {
             samples.set_reading(false);
             samples.set_problem(None);
@@ -233,14 +256,6 @@ impl ConsumerState {
         deliveries.mailbox.end();
         deliveries.assignment.closing.cancel();
         self.intake.clear();
-        match ended {
-            // Prefer the error from the delivery stream, which is the most specific one.
-            Err(lost) => Err(OptionFuture::from(deliveries.consumers.current.as_mut().map(consumer_error))
-                .await
-                .flatten()
-                .unwrap_or(lost)),
-            Ok(()) => Ok(deliveries.consumers.close(subscription.tag()).await?),
-        }
     }
 
     /// Dispatches deliveries and sends acks until shutdown or an error.
@@ -248,22 +263,25 @@ impl ConsumerState {
         &self,
         deliveries: &mut ChannelDeliveries<'_>,
     ) -> Result<(), ChannelError> {
-        let intake = &self.stopping.intake;
-        let all = &self.stopping.all;
+        // The acks that are being written. The next ones wait for them.
         let mut sending: Option<AckFuture> = None;
         let mut stragglers = interval(STRAGGLER_INTERVAL);
         stragglers.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // A shutdown has two stages: the intake stops, and the channel closes when nothing is left to send.
         let mut consuming = true;
         let mut closing = false;
         loop {
             if sending.is_none() {
-                let next = deliveries.acks.take_next();
-                sending = (!next.is_empty()).then(|| self.send_acks(next));
+                sending = self.send_acks(deliveries.acks.take_next());
             }
             let is_idle =
                 sending.is_none() && !deliveries.acks.has_pending() && self.background_tasks.is_empty();
-            if closing && !consuming && is_idle && self.apply_ack_events(deliveries) == 0 {
-                return Ok(());
+            if closing && !consuming && is_idle {
+                // A delivery that was settled just now still needs its ack.
+                let late_events = self.apply_ack_events(deliveries);
+                if late_events == 0 {
+                    return Ok(());
+                }
             }
             tokio::select! {
                 biased;
@@ -271,14 +289,15 @@ impl ConsumerState {
                     sending = None;
                     sent.transpose()?;
                 }
-                () = deliveries.mailbox.changed.notified() => drop(self.apply_ack_events(deliveries)),
+                () = deliveries.mailbox.changed.notified() => {
+                    self.apply_ack_events(deliveries);
+                }
                 _ = stragglers.tick(), if sending.is_none() && deliveries.acks.has_pending() => {
-                    let late = deliveries.acks.take_stragglers();
-                    sending = (!late.is_empty()).then(|| self.send_acks(late));
+                    sending = self.send_acks(deliveries.acks.take_stragglers());
                 }
                 // Don't cancel the subscription. The broker would deliver later messages to another consumer before
                 // it has this one's unstarted messages back, which would break the queue's order.
-                () = intake.cancelled(), if consuming => {
+                () = self.stopping.intake.cancelled(), if consuming => {
                     consuming = false;
                     self.intake.end();
                 }
@@ -300,7 +319,7 @@ impl ConsumerState {
                         self.offer(tag, delivery, deliveries);
                     }
                 }
-                () = all.cancelled(), if !closing => {
+                () = self.stopping.all.cancelled(), if !closing => {
                     closing = true;
                     self.background_tasks.close();
                 }
@@ -327,17 +346,14 @@ impl ConsumerState {
     ) -> Result<(), ChannelError> {
         while let Some(lapin_delivery) = next {
             self.dispatch(lapin_delivery?, deliveries)?;
-            let Some(more) =
-                deliveries.consumers.current.as_mut().and_then(|consumer| consumer.next().now_or_never())
-            else {
-                return Ok(());
-            };
-            next = more;
+            let Some(consumer) = &mut deliveries.consumers.current else { return Ok(()) };
+            let Some(arrived) = consumer.next().now_or_never() else { return Ok(()) };
+            next = arrived;
         }
         // The consumer's stream has ended. The subscription clears its tag before it cancels a consumer, so a tag
         // that is still set means that the broker has cancelled the consumer.
-        let ended = deliveries.consumers.current.take().map(|consumer| consumer.tag());
-        if ended == deliveries.subscription.tag() { Err(ChannelError::Cancelled) } else { Ok(()) }
+        let ended_tag = deliveries.consumers.current.take().map(|consumer| consumer.tag());
+        if ended_tag == deliveries.subscription.tag() { Err(ChannelError::Cancelled) } else { Ok(()) }
     }
 
     /// Passes a delivery to the worker. It goes through a rescue task first if it is close to the delivery limit, or
@@ -354,31 +370,45 @@ impl ConsumerState {
         self.check_persistence(&lapin_delivery.properties);
         deliveries.overtakers.record(*lapin_delivery.properties.priority());
         self.record_route(lapin_delivery.exchange.as_str());
-        let delivery =
-            message::take(Arc::clone(&self.config.queue), &self.config.order_key, &mut lapin_delivery);
-        let delivery = self.origin.get().cloned().into_iter().fold(delivery, Delivery::with_origin);
-        let delivery = match self.config.keeps_delivery_ids {
-            true => einmal::__private::keep_delivery_id(delivery),
-            false => delivery,
-        };
-        let delivery = if self.in_order { sharing_missing_key(delivery) } else { delivery };
+        let delivery = self.take_delivery(&mut lapin_delivery);
         deliveries.acks.delivered(lapin_delivery.acker);
         deliveries.subscription.count_delivery();
+
         let risk = deliveries.delivery_limit.risk(&delivery);
-        let previous_rescue = deliveries.last_rescue.take();
-        let previous_rescue = previous_rescue.filter(|previous_rescue| !previous_rescue.is_finished());
-        if risk > Risk::None {
+        let is_at_risk = risk > Risk::None;
+        if is_at_risk {
             self.ack_context.window.mark_at_risk(tag);
             deliveries.backups.insert(tag, backup_id(&delivery));
-        } else if previous_rescue.is_none() {
+        }
+        let running_rescue = deliveries.last_rescue.take().filter(|rescue| !rescue.is_finished());
+        if !is_at_risk && running_rescue.is_none() {
             self.offer(tag, delivery, deliveries);
             return Ok(());
         }
-        let rescue =
-            Arc::clone(&self.rescue).run(self.incoming(tag, delivery, deliveries), risk, previous_rescue);
+
+        let incoming = self.incoming(tag, delivery, deliveries);
+        let rescue = Arc::clone(&self.rescue).run(incoming, risk, running_rescue);
         let task = self.background_tasks.spawn(rescue);
-        deliveries.last_rescue = self.in_order.then_some(task);
+        if self.in_order {
+            deliveries.last_rescue = Some(task);
+        }
         Ok(())
+    }
+
+    /// Moves the message out of lapin's delivery, and applies the consumer's settings to it.
+    fn take_delivery(&self, lapin_delivery: &mut LapinDelivery) -> Delivery {
+        let queue = Arc::clone(&self.config.queue);
+        let mut delivery = message::take(queue, &self.config.order_key, lapin_delivery);
+        if let Some(origin) = self.origin.get().cloned() {
+            delivery = delivery.with_origin(origin);
+        }
+        if self.config.keeps_delivery_ids {
+            delivery = einmal::__private::keep_delivery_id(delivery);
+        }
+        if self.in_order {
+            delivery = sharing_missing_key(delivery);
+        }
+        delivery
     }
 
     fn incoming(
@@ -400,20 +430,25 @@ impl ConsumerState {
     /// Records the deliveries that were settled, requeued or dropped since the last call, and returns their number.
     fn apply_ack_events(&self, deliveries: &mut ChannelDeliveries<'_>) -> usize {
         let events = deliveries.mailbox.take();
-        self.ack_context
-            .window
-            .record_settled(events.settled.iter().chain(events.requeued.iter().map(|(tag, _)| tag)).copied());
         let count = events.settled.len() + events.requeued.len() + events.dropped.len();
+
+        // For the prefetch and the subscription, a requeued delivery is settled too.
+        let settled_tags = events.settled.iter().copied();
+        let requeued_tags = events.requeued.iter().map(|&(tag, _has_failed)| tag);
+        self.ack_context.window.record_settled(settled_tags.chain(requeued_tags));
         deliveries.subscription.count_settled(events.settled.len() + events.requeued.len());
-        events
-            .settled
-            .iter()
-            .filter_map(|tag| deliveries.backups.remove(tag))
-            .for_each(|id| self.rescue.release(id));
-        // A requeued message keeps its backup.
-        events.requeued.iter().for_each(|(tag, _)| _ = deliveries.backups.remove(tag));
-        events.settled.into_iter().for_each(|tag| deliveries.acks.settle(tag));
-        events.requeued.into_iter().for_each(|(tag, failed)| deliveries.acks.requeue(tag, failed));
+
+        for tag in events.settled {
+            if let Some(backup) = deliveries.backups.remove(&tag) {
+                self.rescue.release(backup);
+            }
+            deliveries.acks.settle(tag);
+        }
+        for (tag, has_failed) in events.requeued {
+            // The backup is not released, because the message will return.
+            deliveries.backups.remove(&tag);
+            deliveries.acks.requeue(tag, has_failed);
+        }
         if !events.dropped.is_empty() {
             deliveries.dropped.extend(events.dropped);
             deliveries.redeliver_at = Instant::now() + REDELIVERY_DELAY;
@@ -421,32 +456,41 @@ impl ConsumerState {
         count
     }
 
-    /// Returns a future that writes these acks. AMQP does not confirm that an ack has arrived.
-    fn send_acks(&self, ready: Vec<PendingAck<Acker>>) -> AckFuture {
+    /// Returns a future that writes these acks, if there are any. AMQP does not confirm that an ack has arrived.
+    fn send_acks(&self, acks: Vec<PendingAck<Acker>>) -> Option<AckFuture> {
+        if acks.is_empty() {
+            return None;
+        }
         let queue = Arc::clone(&self.config.queue);
         let broker = self.broker.clone();
-        async move {
-            let written = ready.iter().map(|PendingAck { ack, kind }| async move {
-                match kind {
-                    AckKind::Single => ack.ack(BasicAckOptions { multiple: false }).await,
-                    AckKind::Multiple => ack.ack(BasicAckOptions { multiple: true }).await,
-                    // Since RabbitMQ 4.3, only a reject increases the retry delay and counts towards the delivery
-                    // limit.
-                    AckKind::Reject => ack.reject(BasicRejectOptions { requeue: true }).await,
-                    AckKind::Nack => ack.nack(BasicNackOptions { multiple: false, requeue: true }).await,
-                }
-            });
-            let written = broker.with_timeout(try_join_all(written)).await?;
-            let lost = written.iter().filter(|written| !**written).count() as u64;
-            let count = |result, count| {
+        let send = async move {
+            let mut writes = Vec::with_capacity(acks.len());
+            for pending in &acks {
+                writes.push(write_ack(pending));
+            }
+            let results = broker.with_timeout(try_join_all(writes)).await?;
+            let written = results.iter().filter(|is_written| **is_written).count();
+            let count = |result: &'static str, acks: usize| {
                 metrics::counter!(names::ACKS, "queue" => Arc::clone(&queue), "result" => result)
-                    .increment(count);
+                    .increment(acks as u64);
             };
-            count("ok", written.len() as u64 - lost);
-            count("lost", lost);
-            Ok(())
-        }
-        .boxed()
+            count("ok", written);
+            count("lost", results.len() - written);
+            Ok::<(), BrokerError>(())
+        };
+        Some(send.boxed())
+    }
+}
+
+/// Writes one ack, and returns `false` if it could no longer be sent.
+async fn write_ack(pending: &PendingAck<Acker>) -> lapin::Result<bool> {
+    let acker = &pending.ack;
+    match pending.kind {
+        AckKind::Single => acker.ack(BasicAckOptions { multiple: false }).await,
+        AckKind::Multiple => acker.ack(BasicAckOptions { multiple: true }).await,
+        // Since RabbitMQ 4.3, only a reject increases the retry delay and counts towards the delivery limit.
+        AckKind::Reject => acker.reject(BasicRejectOptions { requeue: true }).await,
+        AckKind::Nack => acker.nack(BasicNackOptions { multiple: false, requeue: true }).await,
     }
 }
 
