@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use axum::response::{IntoResponse, Redirect};
+use axum::response::{IntoResponse, Redirect, Response};
 use einmal::__private::{WaitingMessages, find_waiting};
-use einmal::DedupKey;
-use einmal::operator::Filter;
+use einmal::operator::{DeadLetterInfo, Filter, Key};
 use einmal::store::RecordQuery;
-use maud::html;
+use einmal::{DedupKey, MessageId};
+use maud::{Markup, html};
 
 use super::{dead_letters, keys};
 use crate::components::{field, message_link, with_progress};
@@ -19,19 +19,26 @@ use crate::text::short_text;
 /// One more than is listed, which shows whether there are more.
 const MAX_DEAD_LETTERS: usize = dead_letters::EXCERPT_SIZE + 1;
 
+/// What a search in all scopes has found.
+struct Findings {
+    records: Vec<Key>,
+    /// The link that continues the search for records, if it is incomplete.
+    next_page_link: Option<String>,
+    dead_letters: Vec<DeadLetterInfo>,
+    /// The messages that wait in the store, without those that are among `records`.
+    waiting: WaitingMessages,
+}
+
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     with_progress(context, render).await
 }
 
 async fn render(context: RequestContext) -> PageResult {
     let context = crate::filter::normalize(context).await?;
-    let redirect_to =
-        |key: &DedupKey| Ok(Redirect::to(&Params::for_key(key).link("message")).into_response());
     let id = context.id("id")?.ok_or_else(|| Problem::invalid("Enter a message ID."))?;
     // A space can be part of an ID, so the trimmed ID is searched only if the given one has no match.
-    let trimmed = Some(id.as_str().trim()).filter(|trimmed| !trimmed.is_empty() && *trimmed != id.as_str());
-    let trimmed_search =
-        trimmed.map(|trimmed| context.query.only(&["scope"]).with("id", trimmed).link("search"));
+    let trimmed_search = link_to_trimmed_search(&context, &id);
+
     if let Some(scope) = context.scope()? {
         let key = DedupKey::new(scope, id);
         if let Some(link) = &trimmed_search
@@ -39,63 +46,117 @@ async fn render(context: RequestContext) -> PageResult {
         {
             return Ok(Redirect::to(link).into_response());
         }
-        return redirect_to(&key);
+        return Ok(redirect_to_message(&key));
     }
-    // Both searches share one time limit, so that the page responds within a second.
-    let began = context.operator().now();
-    // Search dead letters too, because they outlive their keys.
-    let filter = Filter { ids: vec![id.as_str().to_owned()], ..Filter::default() };
-    let mut found = context.operator().dead_letters(&filter, MAX_DEAD_LETTERS).await?;
-    found.extend(
-        context.operator().dead_letters(&Filter { archived: true, ..filter }, MAX_DEAD_LETTERS).await?,
-    );
-    let query = RecordQuery { id: Some(id.clone()), ..RecordQuery::default() };
-    let (mut keys, next_page_link) = keys::search_keys(&context, query, "search", began).await?;
-    if keys.is_empty() && next_page_link.is_some() && context.query.get("after").is_none() {
-        keys = context.operator().keys_in_known_scopes(&id).await?;
+
+    let findings = search_all_scopes(&context, &id).await?;
+    if let Some(link) = &trimmed_search
+        && findings.is_empty()
+    {
+        return Ok(Redirect::to(link).into_response());
     }
+    if let Some(key) = findings.only_match() {
+        return Ok(redirect_to_message(key));
+    }
+    Ok(context.page("Search", "", &results(&context, &findings)))
+}
+
+/// Returns the link to a search for `id` without the whitespace around it, if that is another ID.
+fn link_to_trimmed_search(context: &RequestContext, id: &MessageId) -> Option<String> {
+    let trimmed = id.as_str().trim();
+    if trimmed.is_empty() || trimmed == id.as_str() {
+        return None;
+    }
+    Some(context.query.only(&["scope"]).with("id", trimmed).link("search"))
+}
+
+fn redirect_to_message(key: &DedupKey) -> Response {
+    Redirect::to(&Params::for_key(key).link("message")).into_response()
+}
+
+async fn search_all_scopes(context: &RequestContext, id: &MessageId) -> Result<Findings, Problem> {
+    let operator = context.operator();
     let is_first_page = context.query.get("after").is_none();
-    let WaitingMessages { found: mut waiting, unread_queues, .. } = match is_first_page {
-        true => find_waiting(context.operator(), None, &id, false).await?,
-        false => WaitingMessages::default(),
-    };
-    waiting.retain(|(key, _)| keys.iter().all(|listed| listed.key != *key));
+    // The searches for dead letters and for records share one time limit, so that the page responds within a second.
+    let began = operator.now();
 
-    // `None` stands for the dead letters without a key, which have no page to redirect to.
-    let mut matches: BTreeSet<Option<&DedupKey>> = keys.iter().map(|listed| Some(&listed.key)).collect();
-    matches.extend(found.iter().map(|dead_letter| dead_letter.key.as_ref()));
-    matches.extend(waiting.iter().map(|(key, _)| Some(key)));
-    let has_next_page = next_page_link.is_some();
-    if let Some(link) = trimmed_search.filter(|_| matches.is_empty()) {
-        return Ok(Redirect::to(&link).into_response());
-    }
-    let is_only_match = matches.len() == 1 && !has_next_page;
-    if is_only_match && let Some(key) = matches.first().copied().flatten() {
-        return redirect_to(key);
+    // Search dead letters too, because they outlive their keys.
+    let mut filter = Filter { ids: vec![id.as_str().to_owned()], ..Filter::default() };
+    let mut dead_letters = operator.dead_letters(&filter, MAX_DEAD_LETTERS).await?;
+    filter.archived = true;
+    let archived = operator.dead_letters(&filter, MAX_DEAD_LETTERS).await?;
+    dead_letters.extend(archived);
+
+    let query = RecordQuery { id: Some(id.clone()), ..RecordQuery::default() };
+    let (mut records, next_page_link) = keys::search_keys(context, query, "search", began).await?;
+    // If the time ran out without a match, try the scopes that are known to be in use.
+    if is_first_page && records.is_empty() && next_page_link.is_some() {
+        records = operator.keys_in_known_scopes(id).await?;
     }
 
-    // The list of records shows this text if it is empty.
-    let if_empty = if !waiting.is_empty() {
-        "No record has this ID yet."
-    } else if found.is_empty() {
-        explain_no_match(has_next_page, !unread_queues.is_empty())
-    } else if has_next_page {
-        "Other scopes may have this ID too."
-    } else {
-        "Only dead letters have this ID."
-    };
-    let body = html! {
+    let mut waiting =
+        if is_first_page { find_waiting(operator, None, id, false).await? } else { WaitingMessages::default() };
+    waiting.found.retain(|(key, _)| records.iter().all(|record| record.key != *key));
+    Ok(Findings { records, next_page_link, dead_letters, waiting })
+}
+
+impl Findings {
+    fn is_empty(&self) -> bool {
+        self.records.is_empty() && self.dead_letters.is_empty() && self.waiting.found.is_empty()
+    }
+
+    /// Returns the key that all findings have, if the search is complete.
+    fn only_match(&self) -> Option<&DedupKey> {
+        if self.next_page_link.is_some() {
+            return None;
+        }
+        let mut keys = BTreeSet::new();
+        keys.extend(self.records.iter().map(|record| &record.key));
+        keys.extend(self.waiting.found.iter().map(|(key, _)| key));
+        for dead_letter in &self.dead_letters {
+            // No message's page shows a dead letter without a key, so a redirect would hide it.
+            let key = dead_letter.key.as_ref()?;
+            keys.insert(key);
+        }
+        if keys.len() == 1 { keys.pop_first() } else { None }
+    }
+
+    /// Returns the text for an empty list of records. An incomplete search is mentioned before "no message", because
+    /// the message may then still exist.
+    fn explain_no_records(&self) -> &'static str {
+        let has_dead_letters = !self.dead_letters.is_empty();
+        let has_next_page = self.next_page_link.is_some();
+        if !self.waiting.found.is_empty() {
+            "No record has this ID yet."
+        } else if has_dead_letters && has_next_page {
+            "Other scopes may have this ID too."
+        } else if has_dead_letters {
+            "Only dead letters have this ID."
+        } else if has_next_page {
+            "No match so far. Keep searching in rarely used scopes, or enter a scope."
+        } else if !self.waiting.unread_queues.is_empty() {
+            "No match so far. Some queues are too long to search here, and `einmal get --all-scopes` reads all of them."
+        } else {
+            "No message has this ID. It never arrived, or its retention has expired."
+        }
+    }
+}
+
+fn results(context: &RequestContext, findings: &Findings) -> Markup {
+    html! {
         h1 { "Search" }
-        @if !found.is_empty() {
+        @if !findings.dead_letters.is_empty() {
             section.card {
                 h2 { "Dead letters" }
-                (dead_letters::excerpt(&found, &context.query.only(&["id"]), context.operator().now()))
+                (dead_letters::excerpt(&findings.dead_letters, &context.query.only(&["id"]), context.operator().now()))
             }
         }
-        @if !waiting.is_empty() {
+        @if !findings.waiting.found.is_empty() {
             section.card #waiting {
                 h2 { "Waiting in the store" }
-                @for (key, stored) in &waiting { p { (message_link(key)) " waits in the queue " (short_text(&stored.queue)) "." } }
+                @for (key, stored) in &findings.waiting.found {
+                    p { (message_link(key)) " waits in the queue " (short_text(&stored.queue)) "." }
+                }
             }
         }
         section.card {
@@ -104,20 +165,8 @@ async fn render(context: RequestContext) -> PageResult {
                 (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Find" } }
             }
-            (keys::list(&keys, if_empty))
-            (keys::page_links(&context, "search", next_page_link.as_deref(), keys.len()))
+            (keys::list(&findings.records, findings.explain_no_records()))
+            (keys::page_links(context, "search", findings.next_page_link.as_deref(), findings.records.len()))
         }
-    };
-    Ok(context.page("Search", "", &body))
-}
-
-/// Says why nothing was found. An incomplete search comes first, because the message may then still exist.
-const fn explain_no_match(has_next_page: bool, has_unread_queues: bool) -> &'static str {
-    if has_next_page {
-        "No match so far. Keep searching in rarely used scopes, or enter a scope."
-    } else if has_unread_queues {
-        "No match so far. Some queues are too long to search here, and `einmal get --all-scopes` reads all of them."
-    } else {
-        "No message has this ID. It never arrived, or its retention has expired."
     }
 }
