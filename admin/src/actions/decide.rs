@@ -18,13 +18,28 @@ use crate::problem::Problem;
 use crate::text::{long_text, short_text};
 
 const DEFAULT_FORCE_WINDOW: &str = "24h";
-/// The actions and their button labels. The duration in `Force` is a placeholder for the value entered in the form.
-const DECISIONS: [(Decision, &str); 4] = [
-    (Decision::Release, "Release"),
-    (Decision::Fail, "Fail"),
-    (Decision::Force(Duration::ZERO), "Force"),
-    (Decision::Forget, "Forget"),
+/// The duration in `Force` is a placeholder for the value entered in the form.
+const ACTIONS: [Action; 4] = [
+    Action { decision: Decision::Release, label: "Release" },
+    Action { decision: Decision::Fail, label: "Fail" },
+    Action { decision: Decision::Force(Duration::ZERO), label: "Force" },
+    Action { decision: Decision::Forget, label: "Forget" },
 ];
+
+#[derive(Clone, Copy)]
+struct Action {
+    decision: Decision,
+    /// The text of the button.
+    label: &'static str,
+}
+
+/// The action that a request asks for, and the key that it applies to.
+struct Request {
+    action: Action,
+    key: DedupKey,
+    /// The key's current record, if the store has one.
+    record: Option<Key>,
+}
 
 /// Renders the actions for a key. They are collapsed, because an operator usually wants a redrive instead. Release and
 /// Fail are omitted if the key is completed or failed, or has no record.
@@ -35,10 +50,10 @@ pub(crate) fn card(key: &DedupKey, record: Option<&Key>) -> Markup {
             summary { "Advanced: change how the next delivery is handled" }
             p { "None of these actions runs the message. They apply only if it is delivered again." }
             dl.facts {
-                @for (decision, label) in DECISIONS {
-                    @if !has_ended || is_rerun(decision) {
-                        dt { a.button id=(decision.name()) href=(link(key, decision)) { (label) "…" } }
-                        dd { (decision.effect()) }
+                @for action in ACTIONS {
+                    @if !has_ended || is_rerun(action.decision) {
+                        dt { a.button id=(action.decision.name()) href=(link(key, action.decision)) { (action.label) "…" } }
+                        dd { (action.decision.effect()) }
                     }
                 }
             }
@@ -58,60 +73,81 @@ fn link(key: &DedupKey, decision: Decision) -> String {
 /// Returns a digest of the key's state. The confirmation form carries it, so that the action is refused if the key
 /// changed while the page was open.
 fn digest(record: Option<&Key>) -> String {
-    record.map_or_else(|| "absent".to_owned(), |record| format!("{:?}-{}", record.state, record.generation))
+    match record {
+        Some(record) => format!("{:?}-{}", record.state, record.generation),
+        None => "absent".to_owned(),
+    }
 }
 
 fn no_record() -> Problem {
     Problem::missing("The store has no record of this message. Nothing was done.")
 }
 
-async fn read(context: &RequestContext) -> Result<(Option<Key>, Decision, &'static str), Problem> {
-    let found =
-        DECISIONS.into_iter().find(|(decision, _)| Some(decision.name()) == context.query.get("action"));
-    let (decision, label) = found.ok_or_else(|| Problem::invalid("There is no such action."))?;
-    match context.operator().key(&context.key()?).await? {
-        None if !is_rerun(decision) => Err(no_record()),
-        record => Ok((record, decision, label)),
+async fn read_request(context: &RequestContext) -> Result<Request, Problem> {
+    let name = context.query.get("action");
+    let action = ACTIONS.into_iter().find(|action| name == Some(action.decision.name()));
+    let action = action.ok_or_else(|| Problem::invalid("There is no such action."))?;
+    let key = context.key()?;
+    let record = context.operator().key(&key).await?;
+    if record.is_none() && !is_rerun(action.decision) {
+        return Err(no_record());
+    }
+    Ok(Request { action, key, record })
+}
+
+/// Returns the form's text for how long a forced run stays possible.
+fn force_window_text(context: &RequestContext) -> &str {
+    context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)
+}
+
+fn force_window(context: &RequestContext) -> Result<Duration, Problem> {
+    match parse_duration(force_window_text(context)) {
+        Ok(window) if !window.is_zero() => Ok(window),
+        _ => Err(Problem::invalid("Enter a duration such as 30m or 2days.")),
     }
 }
 
-async fn confirmation(
-    context: &RequestContext,
-    record: Option<&Key>,
-    decision: Decision,
-    label: &str,
-) -> PageResult {
-    let key = context.key()?;
+async fn confirmation(context: &RequestContext, request: &Request) -> PageResult {
+    let Action { decision, label } = request.action;
+    let key = &request.key;
+    let record = request.record.as_ref();
     let state = record.map(|record| record.state);
-    let steps = context.operator().steps(&key).await?;
+    let steps = context.operator().steps(key).await?;
+    let suggests_redrive = state == Some(State::Failed) && !record.is_some_and(is_cancelled);
+    let effect = html! {
+        p.notice.warn { (decision.effect()) }
+        @if let Some(effect) = decision.effect_on_steps(state, &steps) {
+            p.notice.warn { (long_text(effect)) }
+        }
+        @if suggests_redrive {
+            p { "This does not run the message. To run it now, go back and choose Redrive." }
+        }
+        @match record {
+            Some(record) => (key_details(record)),
+            None => p {
+                "There is no record of " span.id { (short_text(key.id().as_str())) } " in the scope "
+                (short_text(key.scope().as_str())) "."
+                @if steps.is_empty() && supports_reruns(context.operator()) {
+                    " If it has run before, its transactional step writes again."
+                }
+            },
+        }
+    };
+    let fields = html! {
+        @if let Decision::Force(_) = decision {
+            label {
+                span { "If it is delivered within " small { "such as 30m or 2days" } }
+                input name="within" value=(force_window_text(context)) required;
+            }
+        }
+    };
     let confirmation = Confirmation {
         title: format!("{label} this message"),
-        effect: html! {
-            p.notice.warn { (decision.effect()) }
-            @if let Some(effect) = decision.effect_on_steps(state, &steps) { p.notice.warn { (long_text(effect)) } }
-            @if state == Some(State::Failed) && !record.is_some_and(is_cancelled) { p { "This does not run the message. To run it now, go back and choose Redrive." } }
-            @match record {
-                Some(record) => (key_details(record)),
-                None => p {
-                    "There is no record of " span.id { (short_text(key.id().as_str())) } " in the scope "
-                    (short_text(key.scope().as_str())) "."
-                    @if steps.is_empty() && supports_reruns(context.operator()) {
-                        " If it has run before, its transactional step writes again."
-                    }
-                },
-            }
-        },
-        fields: html! {
-            @if let Decision::Force(_) = decision {
-                label {
-                    span { "If it is delivered within " small { "such as 30m or 2days" } }
-                    input name="within" value=(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)) required;
-                }
-            }
-        },
-        target: link(&key, decision),
+        effect,
+        fields,
+        target: link(key, decision),
         digest: digest(record),
-        cancel: Params::for_key(&key).link("message"),
+        cancel: Params::for_key(key).link("message"),
         is_destructive: decision != Decision::Release,
     };
     Ok(confirmation.page(context))
@@ -119,50 +155,59 @@ async fn confirmation(
 
 pub(crate) async fn confirm(context: RequestContext) -> PageResult {
     context.actor()?;
-    let (record, decision, label) = read(&context).await?;
-    confirmation(&context, record.as_ref(), decision, label).await
+    let request = read_request(&context).await?;
+    confirmation(&context, &request).await
 }
 
 pub(crate) async fn execute(context: RequestContext) -> PageResult {
     let actor = context.actor()?;
-    let (record, mut decision, label) = read(&context).await?;
-    if context.form.get("digest") != Some(&digest(record.as_ref())) {
-        return confirmation(&context, record.as_ref(), decision, label).await;
+    let request = read_request(&context).await?;
+    let current_digest = digest(request.record.as_ref());
+    if context.form.get("digest") != Some(current_digest.as_str()) {
+        return confirmation(&context, &request).await;
     }
-    if let Decision::Force(within) = &mut decision {
-        let given = parse_duration(context.form.get("within").unwrap_or(DEFAULT_FORCE_WINDOW)).ok();
-        let given = given.filter(|within| !within.is_zero());
-        *within = given.ok_or_else(|| Problem::invalid("Enter a duration such as 30m or 2days."))?;
-    }
-    let key = context.key()?;
+    let decision = match request.action.decision {
+        Decision::Force(_) => Decision::Force(force_window(&context)?),
+        other => other,
+    };
+
     let (sender, receiver) = mpsc::channel();
-    let operator =
-        with_warnings(context.operator().clone(), move |warning| drop(sender.send(warning.to_owned())));
-    let (decided, is_requested) = decide_with_rerun(&operator, &key, decision, &actor).await?;
-    let warnings: Vec<_> = receiver.try_iter().collect();
-    let params = Params::for_key(&key);
-    match decided {
-        Decided::Absent if !is_rerun(decision) => Err(no_record()),
-        Decided::Absent if !is_requested => Err(Problem::missing(&format!(
-            "The store has no record of this message, so its next delivery runs anyway. No request was stored to let \
-             a transactional step write again. {}",
-            warnings.join(" ")
-        ))),
-        Decided::Absent if warnings.is_empty() => Ok(redirect_with_notice("message", params, "rerun")),
-        Decided::Done if warnings.is_empty() => Ok(redirect_with_notice("message", params, decision.name())),
-        // A redirect can't carry free text. A reload repeats no change of a record, because its digest differs.
-        Decided::Done | Decided::Absent => {
-            let body = html! {
-                section.card.narrow {
-                    h1 { "The change was made" }
-                    @for warning in &warnings { p.notice.warn role="alert" { (long_text(warning)) } }
-                    p.buttons { a.button href=(params.link("message")) { "Show the message" } }
-                }
-            };
-            Ok(context.page(label, "", &body))
-        }
+    let operator = with_warnings(context.operator().clone(), move |warning| {
+        let _ = sender.send(warning.to_owned());
+    });
+    let (decided, is_rerun_requested) = decide_with_rerun(&operator, &request.key, decision, &actor).await?;
+    let warnings: Vec<String> = receiver.try_iter().collect();
+
+    let notice = match decided {
+        Decided::Done => decision.name(),
+        Decided::Absent if !is_rerun(decision) => return Err(no_record()),
+        Decided::Absent if !is_rerun_requested => return Err(no_rerun_requested(&warnings)),
+        Decided::Absent => "rerun",
         Decided::Refused(reason) => {
-            Err(Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {reason}.")))
+            return Err(Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {reason}.")));
+        }
+    };
+    if warnings.is_empty() {
+        return Ok(redirect_with_notice("message", Params::for_key(&request.key), notice));
+    }
+    // A redirect can't carry free text. A reload repeats no change of a record, because its digest differs.
+    Ok(context.page(request.action.label, "", &done_with_warnings(&request.key, &warnings)))
+}
+
+fn no_rerun_requested(warnings: &[String]) -> Problem {
+    Problem::missing(&format!(
+        "The store has no record of this message, so its next delivery runs anyway. No request was stored to let \
+         a transactional step write again. {}",
+        warnings.join(" ")
+    ))
+}
+
+fn done_with_warnings(key: &DedupKey, warnings: &[String]) -> Markup {
+    html! {
+        section.card.narrow {
+            h1 { "The change was made" }
+            @for warning in warnings { p.notice.warn role="alert" { (long_text(warning)) } }
+            p.buttons { a.button href=(Params::for_key(key).link("message")) { "Show the message" } }
         }
     }
 }
