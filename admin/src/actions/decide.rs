@@ -184,7 +184,11 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
         Decided::Absent if !is_rerun_requested => return Err(no_rerun_requested(&warnings)),
         Decided::Absent => "rerun",
         Decided::Refused(reason) => {
-            return Err(Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {reason}.")));
+            return Err(Problem::new(
+                StatusCode::CONFLICT,
+                "Refused",
+                format!("Nothing was changed: {reason}."),
+            ));
         }
     };
     if warnings.is_empty() {

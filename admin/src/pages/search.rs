@@ -94,8 +94,11 @@ async fn search_all_scopes(context: &RequestContext, id: &MessageId) -> Result<F
         records = operator.keys_in_known_scopes(id).await?;
     }
 
-    let mut waiting =
-        if is_first_page { find_waiting(operator, None, id, false).await? } else { WaitingMessages::default() };
+    let mut waiting = if is_first_page {
+        find_waiting(operator, None, id, false).await?
+    } else {
+        WaitingMessages::default()
+    };
     waiting.found.retain(|(key, _)| records.iter().all(|record| record.key != *key));
     Ok(Findings { records, next_page_link, dead_letters, waiting })
 }

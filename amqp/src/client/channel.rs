@@ -175,7 +175,11 @@ impl ConsumerState {
     }
 
     /// Consumes while it maintains the lease, and releases the lease when the channel has ended.
-    async fn consume_under_lease(&self, connection: &Connection, lease: &ReaderLease) -> Result<(), ChannelError> {
+    async fn consume_under_lease(
+        &self,
+        connection: &Connection,
+        lease: &ReaderLease,
+    ) -> Result<(), ChannelError> {
         let consumed = tokio::select! {
             consumed = Box::pin(self.consume(connection, Some(lease))) => consumed,
             never = lease.maintain() => match never {},

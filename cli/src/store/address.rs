@@ -188,6 +188,8 @@ mod tests {
                 assert_eq!(address_in_file(&bytes).unwrap(), "a b", "{bytes:?}");
             }
         }
-        [&b"\n"[..], b"a\nb", b"a\xe4", b"a\0b\0", b"\0a\0b"].iter().for_each(|bytes| assert!(address_in_file(bytes).is_err()));
+        [&b"\n"[..], b"a\nb", b"a\xe4", b"a\0b\0", b"\0a\0b"]
+            .iter()
+            .for_each(|bytes| assert!(address_in_file(bytes).is_err()));
     }
 }

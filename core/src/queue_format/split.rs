@@ -68,7 +68,10 @@ fn separate(entries: Vec<&mut Entry>) -> (Vec<Original>, Vec<Event<'_>>) {
 }
 
 /// Retains the originals concurrently, and returns the IDs of those that entries may now refer to.
-async fn retain_all(table: &OriginalTable<'_>, originals: &[Original]) -> Result<HashSet<OriginalId>, StoreError> {
+async fn retain_all(
+    table: &OriginalTable<'_>,
+    originals: &[Original],
+) -> Result<HashSet<OriginalId>, StoreError> {
     let mut calls = Vec::new();
     for original in originals {
         calls.push(Box::pin(retain(table, original)));

@@ -172,7 +172,9 @@ mod tests {
         for (text, bytes) in accepted {
             assert_eq!(decode_base64(text).as_deref(), Some(bytes), "{text:?}");
         }
-        for text in ["=YQ", "YQ==YQ==", "YQ==Y", "YWJ=Z", " YQ", "YW Jj", "YWJj\n", "YQ==\n", "-_-_", "YWJj-", "YWJé"] {
+        for text in
+            ["=YQ", "YQ==YQ==", "YQ==Y", "YWJ=Z", " YQ", "YW Jj", "YWJj\n", "YQ==\n", "-_-_", "YWJj-", "YWJé"]
+        {
             assert_eq!(decode_base64(text), None, "{text:?}");
         }
     }

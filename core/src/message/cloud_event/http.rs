@@ -72,7 +72,9 @@ mod tests {
     /// These are the results of 0.1.10. Other results would change the IDs of stored events.
     #[test]
     fn irregular_escapes_are_decoded_as_in_earlier_versions() {
-        for (encoded, expected) in [("a+b%20", "a+b "), (" é%c3%A9 ", " éé "), ("%00%0a", "\0\n"), ("%25%25", "%%")] {
+        for (encoded, expected) in
+            [("a+b%20", "a+b "), (" é%c3%A9 ", " éé "), ("%00%0a", "\0\n"), ("%25%25", "%%")]
+        {
             assert_eq!(decode(encoded).unwrap(), expected, "{encoded}");
         }
         for broken in ["%%41", "%4%41", "%41%", "%4g", "% 1", "%é", "%u00e9", "%C3", "%ED%A0%80"] {

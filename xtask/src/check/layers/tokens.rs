@@ -34,7 +34,9 @@ fn flatten(stream: TokenStream, source: &str) -> Vec<Token<'_>> {
                 tokens.push(Token { text: close, line: group.span().end().line });
             }
             TokenTree::Punct(punct)
-                if is_colon(&tree) && punct.spacing() == Spacing::Joint && trees.peek().is_some_and(is_colon) =>
+                if is_colon(&tree)
+                    && punct.spacing() == Spacing::Joint
+                    && trees.peek().is_some_and(is_colon) =>
             {
                 trees.next();
                 tokens.push(Token { text: "::", line });
