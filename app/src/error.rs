@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use einmal::adapt::{AnyError, PERMANENT, UNAVAILABLE, take_error, without_error};
+use einmal::__private::adapt::{AnyError, PERMANENT, UNAVAILABLE, take_error, without_error};
 use einmal::{Failure, StepError};
 
 pub(crate) type BoxError = Box<dyn Error + Send + Sync>;

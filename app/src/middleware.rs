@@ -27,7 +27,7 @@ use std::task::{self, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, Batch, Effects, LookupStore, Running};
+use einmal::__private::adapt::{AttemptTimer, Batch, Effects, LookupStore, Running};
 use einmal::claim::Claim;
 use einmal::{
     Answers, BatchHandler, BatchTxHandler, Context, DedupStore, Failure, Handler, InvalidSetting, Policy,

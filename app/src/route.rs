@@ -10,11 +10,11 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::adapt::{
+use einmal::__private::adapt::{
     AttemptTimer, Batch, Effects, LookupStore, NO_ROUTE, NO_TYPE, Routed, Running, run_routes, with_hint,
 };
+use einmal::__private::tx_capacity::TxCapacity;
 use einmal::claim::Claim;
-use einmal::store::tx_capacity::TxCapacity;
 use einmal::{
     Context, DedupStore, Delivery, Failure, Handler, InvalidSetting, Policy, Reply, Run, TransactionalStore,
     TxHandler,

@@ -17,9 +17,9 @@ pub(crate) mod sqs;
 #[cfg(any(feature = "amqp", feature = "mqtt", feature = "nats"))]
 mod tls;
 
-use einmal::__private::{Followed, Following};
 #[cfg(any(feature = "kafka", feature = "amqp"))]
-use einmal::connect::environment;
+use einmal::__private::environment;
+use einmal::__private::{Followed, Following};
 use einmal::worker::{Adapter, HealthCell, Lanes, Summary};
 use einmal::{Delivery, InvalidSetting};
 use futures_util::future::BoxFuture;

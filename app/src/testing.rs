@@ -26,8 +26,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use async_trait::async_trait;
+use einmal::__private::defaults::HARNESS_BACKOFF;
 use einmal::__private::for_harness;
-use einmal::defaults::HARNESS_BACKOFF;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
 use einmal::store::LocalState;

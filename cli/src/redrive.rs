@@ -8,8 +8,8 @@ mod status;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
+use einmal::__private::adapt::UNREADABLE;
 use einmal::__private::{describe_overtaken, parked_again, remove_old_doubts};
-use einmal::adapt::UNREADABLE;
 use einmal::operator::{
     Group, KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
 };

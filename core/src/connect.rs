@@ -1,29 +1,20 @@
 //! Connection settings that all adapters and stores share: passwords, TLS certificates and address validation.
 
-#[doc(hidden)]
-pub mod address;
+pub(crate) mod address;
 mod any_address;
 pub(crate) mod certificate_advice;
-#[doc(hidden)]
-pub mod environment;
-mod handshake;
+pub(crate) mod environment;
+pub(crate) mod handshake;
 mod password;
 pub(crate) mod pem;
 #[cfg(feature = "rustls")]
 pub(crate) mod renewal;
 #[cfg(feature = "rustls")]
-#[doc(hidden)]
-pub mod rustls_config;
+pub(crate) mod rustls_config;
 pub(crate) mod tls;
 
 pub use password::{NoPassword, Password};
-pub use tls::{Roots, Tls};
-
-/// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
-#[doc(hidden)]
-pub mod __private {
-    pub use super::handshake::{Dialer, Handshake, try_each_address};
-}
+pub use tls::Tls;
 
 /// Trims the whitespace and byte order mark that often surround a value read from a file.
 #[doc(hidden)]

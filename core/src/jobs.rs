@@ -58,8 +58,6 @@ use crate::store::transactional::TransactionalStore;
 
 pub use builder::JobsBuilder;
 pub use dead_letters::DeadJob;
-#[doc(hidden)]
-pub use decode::JobDecoder;
 pub use failed_message::FailedMessage;
 pub use intake::JobIntake;
 pub use job::{Job, MAX_JOB};

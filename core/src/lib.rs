@@ -128,8 +128,7 @@ mod unwind;
 pub mod store;
 
 // Processing
-#[doc(hidden)]
-pub mod defaults;
+mod defaults;
 mod flow;
 mod handler;
 mod idempotent;
@@ -153,18 +152,22 @@ pub mod __private {
     pub use crate::clock::duration::parse_duration;
     pub use crate::clock::format_utc;
     pub use crate::connect::certificate_advice::CertificateAdvice;
+    pub use crate::connect::handshake::{Dialer, Handshake, try_each_address};
     pub use crate::connect::pem::Pem;
     #[cfg(feature = "rustls")]
     pub use crate::connect::renewal::RenewingTls;
-    pub use crate::connect::tls::{trust_also_pem, trust_only_pem, with_identity_pem};
+    pub use crate::connect::tls::{Roots, trust_also_pem, trust_only_pem, with_identity_pem};
+    pub use crate::flow::UnusableMessages;
     pub use crate::flow::claim::stored_content::StoredJob;
+    pub use crate::flow::execution::rebuild::{Log, LogBounds, LogProgress};
     pub use crate::flow::reports::ended_tx::{ENDED_TX, NO_SESSION_STATE};
     pub use crate::handler::shared_tx::REFUSED_COMMIT;
-    pub use crate::handler::{UNSERIALIZABLE_RESULT, is_in_transactional_step, step_row};
+    pub use crate::handler::{Effect, UNSERIALIZABLE_RESULT, adapt, is_in_transactional_step, step_row};
     pub use crate::handler::{record_interrupted_calls, steps_in_transaction};
+    pub use crate::health::{HealthIssue, IssueKind, IssueText, QueueIssueKind};
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
-    pub use crate::jobs::decode::enqueue_events;
+    pub use crate::jobs::decode::{JobDecoder, enqueue_events};
     pub use crate::jobs::failed_message::read_failed_message;
     pub use crate::jobs::hook::{dead_letter_hook, hooked_destination, with_dead_letter_hook};
     pub use crate::jobs::intake::{declare_unattended, has_shared_store, warn_if_store_is_too_small};
@@ -172,9 +175,11 @@ pub mod __private {
     pub use crate::logs::escape::escaped;
     pub use crate::logs::has_subscriber;
     pub use crate::logs::repeats::Repeats;
+    pub use crate::message::delivery::KeptOriginal;
     pub use crate::message::delivery_id::{delivery_id_header, keep_delivery_id};
     pub use crate::message::expiry::{expiry_header, with_ttl};
     pub use crate::message::fingerprint::with_whole_path;
+    pub use crate::message::format::array::{split_array, value_at};
     pub use crate::message::format::debezium::is_debezium_deletion;
     pub use crate::message::format::envelope::has_envelope;
     pub use crate::message::format::event::with_union_branches;
@@ -212,7 +217,7 @@ pub mod __private {
         warn_if_offsets_are_needed,
     };
     #[cfg(any(feature = "sled", feature = "fjall"))]
-    pub use crate::store::embedded::config::with_test_format;
+    pub use crate::store::embedded::config::{WritePoint, with_test_format};
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::offline::rewrite_store;
     pub use crate::store::local::closing::StoreUsers;
@@ -221,29 +226,47 @@ pub mod __private {
     pub use crate::store::local::restores::report_database_identity;
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
-    pub use crate::worker::builder::{build_worker, orders_by_field, orders_by_key};
+    pub use crate::worker::builder::{Overrides, build_worker, log_settings, orders_by_field, orders_by_key};
     pub use crate::worker::follow::{EndSampler, Followed, Following, ReaderSamples, SourceEnd};
     pub use crate::worker::gaps::Gap;
+    pub use crate::worker::input::backups::{BackupId, Backups};
     pub use crate::worker::reader_lease::{Reader, ReaderLease};
     pub use crate::worker::reports::deployment::Deployment;
     pub use crate::worker::start_check::{LogSource, LogStart, check_webhook};
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
-}
 
-/// For adapters: the functions that Einmal uses to read a payload as JSON.
-#[doc(hidden)]
-pub mod json {
-    pub use crate::message::fingerprint::Canonicalizer;
-    pub use crate::message::payload::surrogates::repaired;
-    pub use crate::message::payload::{decoded, has_mark, hidden_json, read, unparsable, without_mark};
-}
+    pub mod address {
+        pub use crate::connect::address::*;
+    }
 
-#[doc(hidden)]
-pub use flow::UnusableMessages;
-#[doc(hidden)]
-pub use handler::{Effect, adapt};
-#[doc(hidden)]
-pub use message::delivery::KeptOriginal;
+    pub mod defaults {
+        pub use crate::defaults::*;
+    }
+
+    pub mod environment {
+        pub use crate::connect::environment::*;
+    }
+
+    pub mod quota {
+        pub use crate::worker::quota::*;
+    }
+
+    #[cfg(feature = "rustls")]
+    pub mod rustls_config {
+        pub use crate::connect::rustls_config::*;
+    }
+
+    pub mod tx_capacity {
+        pub use crate::store::tx_capacity::*;
+    }
+
+    /// The functions that Einmal uses to read a payload as JSON.
+    pub mod json {
+        pub use crate::message::fingerprint::Canonicalizer;
+        pub use crate::message::payload::surrogates::repaired;
+        pub use crate::message::payload::{decoded, has_mark, hidden_json, read, unparsable, without_mark};
+    }
+}
 
 // The front page has only what most programs need. `cargo xtask api` limits the number of its names.
 pub use clock::Timestamp;

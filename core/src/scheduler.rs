@@ -88,7 +88,7 @@ impl Standing {
 /// A limit that groups of messages share, and their total usage. An eighth of the limit is reserved for newcomers.
 ///
 /// ```
-/// use einmal::worker::quota::{Amount, Scheduler, Standing};
+/// use einmal::__private::quota::{Amount, Scheduler, Standing};
 ///
 /// let mut scheduler = Scheduler::new(Amount { messages: 64, bytes: 1 << 20 });
 /// while scheduler.may_take(Standing::Backlogged, 100) {

@@ -264,7 +264,7 @@ impl Settings {
     }
 
     /// For adapters whose deliveries have an [original](Delivery::original): `keep` converts it into a
-    /// [`KeptOriginal`](crate::KeptOriginal) for a stored dead letter, and `restore` converts it back for a redrive.
+    /// [`KeptOriginal`](crate::__private::KeptOriginal) for a stored dead letter, and `restore` converts it back for a redrive.
     #[doc(hidden)]
     pub const fn originals(
         mut self,

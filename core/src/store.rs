@@ -37,8 +37,7 @@ mod time;
 pub(crate) mod timed;
 pub(crate) mod timeline;
 pub mod transactional;
-#[doc(hidden)]
-pub mod tx_capacity;
+pub(crate) mod tx_capacity;
 
 use std::fmt;
 use std::pin::Pin;

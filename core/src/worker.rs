@@ -22,8 +22,7 @@ mod lifecycle;
 mod operator_agent;
 mod processing;
 pub mod pull;
-#[doc(hidden)]
-pub mod quota;
+pub(crate) mod quota;
 pub(crate) mod reader_lease;
 pub(crate) mod reports;
 pub(crate) mod start_check;
@@ -51,7 +50,7 @@ use crate::error::{InvalidSetting, StoreError, within};
 use crate::flow::disposition::Unsettled;
 use crate::flow::{BatchSlot, Flow, Window};
 use crate::handler::Run;
-use crate::health::HealthGauges;
+use crate::health::{HealthGauges, IssueKind};
 use crate::idempotent::Idempotent;
 use crate::mode::Mode;
 use crate::outbox::{Bound, FillLevel};
@@ -71,18 +70,10 @@ use tokio::sync::mpsc::{Receiver, Sender};
 
 pub use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
 pub use crate::flow::execution::rebuild::Rebuild;
-#[doc(hidden)]
-pub use crate::flow::execution::rebuild::{Log, LogBounds, LogProgress};
 pub use crate::flow::outcome::retries::DurableRetries;
 pub use crate::health::{Health, HealthCell};
-#[doc(hidden)]
-pub use crate::health::{HealthIssue, IssueKind, IssueText, QueueIssueKind};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
-#[doc(hidden)]
-pub use builder::{Overrides, log_settings};
 pub use config::{Limits, WorkerConfig};
-#[doc(hidden)]
-pub use input::backups::{BackupId, Backups};
 pub use input::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
 pub use lifecycle::member::Member;
 pub use processing::ordering::Lanes;

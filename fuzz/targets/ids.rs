@@ -6,10 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use einmal::format::value_at;
-use einmal::{
-    Delivery, Fingerprint, FingerprintPolicy, IdSource, Identify, MessageId, MissingIdPolicy, json,
-};
+use einmal::__private::{json, value_at};
+use einmal::{Delivery, Fingerprint, FingerprintPolicy, IdSource, Identify, MessageId, MissingIdPolicy};
 use einmal_fuzz::{message, reached, seeds};
 use serde::Deserialize;
 use serde_json::Value;

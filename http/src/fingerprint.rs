@@ -1,8 +1,8 @@
 //! Computes the fingerprint of a request, which distinguishes a duplicate from a different request with the same key.
 
+use einmal::__private::json::Canonicalizer;
 use einmal::__private::with_whole_path;
 use einmal::claim::Claim;
-use einmal::json::Canonicalizer;
 use einmal::{DedupKey, Fingerprint, Mode};
 use http::request;
 use sha2::{Digest, Sha256};

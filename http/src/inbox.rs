@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::Effect;
+use einmal::__private::tx_capacity::TxSlot;
 use einmal::claim::Claim;
 use einmal::outbox::Sender;
-use einmal::store::tx_capacity::TxSlot;
-use einmal::{Effect, Steps, StoreError, StoreErrorKind, TransactionalStore};
+use einmal::{Steps, StoreError, StoreErrorKind, TransactionalStore};
 use http::Extensions;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 

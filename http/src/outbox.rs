@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::Effect;
 use einmal::claim::Claim;
 use einmal::outbox::{Outbox, Sender};
-use einmal::{Delivery, Effect, Position, Steps, StoreError};
+use einmal::{Delivery, Position, Steps, StoreError};
 use http::{HeaderMap, Request};
 
 use crate::config::IdempotencyLayerBuilder;

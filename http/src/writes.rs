@@ -9,7 +9,8 @@
 use std::fmt;
 
 use bytes::Bytes;
-use einmal::{Effect, StoreError, StoreErrorKind};
+use einmal::__private::Effect;
+use einmal::{StoreError, StoreErrorKind};
 use http::{StatusCode, response};
 
 use crate::config::{Config, IdempotencyLayerBuilder};

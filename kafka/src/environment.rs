@@ -1,6 +1,6 @@
 //! Translates environment variables into librdkafka's settings, for `einmal-app` and the `einmal` command.
 
-use einmal::connect::environment::{Environment, Found, Names, both_set, missing, read_file};
+use einmal::__private::environment::{Environment, Found, Names, both_set, missing, read_file};
 use einmal::connect::trimmed;
 use einmal::{InvalidSetting, Password};
 use rdkafka::ClientConfig;
@@ -36,12 +36,18 @@ const SETTINGS: [(&str, Names); 10] = [
 #[derive(Default)]
 #[allow(missing_debug_implementations, reason = "the settings can be secrets")]
 pub struct Connection {
+    /// librdkafka's settings.
     pub client: ClientConfig,
+    /// The SASL password.
     pub password: Option<Password>,
+    /// The provider of OAuth tokens.
     pub tokens: Option<TokenProvider>,
 }
 
 /// Reads the variables, and requires that they are complete.
+///
+/// # Errors
+/// Fails if a setting is missing or invalid.
 pub fn read(environment: &Environment) -> Result<Connection, InvalidSetting> {
     let mut connection = read_partial(environment)?;
     let client = &mut connection.client;
@@ -55,6 +61,9 @@ pub fn read(environment: &Environment) -> Result<Connection, InvalidSetting> {
 }
 
 /// Reads the variables for a caller that adds further settings.
+///
+/// # Errors
+/// Fails if the variables contradict each other, or name an unusable file.
 pub fn read_partial(environment: &Environment) -> Result<Connection, InvalidSetting> {
     let mut client = ClientConfig::new();
     if let Some(file) = environment.get(PROPERTIES)? {
@@ -76,6 +85,9 @@ pub fn read_partial(environment: &Environment) -> Result<Connection, InvalidSett
 
 /// Returns each list of brokers that the variables name, without validating any other setting. There are several if
 /// more than one spelling is set.
+///
+/// # Errors
+/// Fails if the properties file is needed and unusable.
 pub fn broker_lists(environment: &Environment) -> Result<Vec<String>, InvalidSetting> {
     let mut lists = Vec::new();
     for spelling in BROKERS.chunks(1) {

@@ -97,8 +97,7 @@ mod collect;
 mod config;
 mod dead_letter;
 mod destination;
-#[doc(hidden)]
-pub mod environment;
+mod environment;
 mod error;
 mod message;
 pub mod names;
@@ -126,3 +125,11 @@ pub use {registry::SchemaRegistry, schema_registry_converter::async_impl::schema
 
 /// The Kafka client library, whose types appear in this crate's API.
 pub use rdkafka;
+
+/// Items for Einmal's own crates. They are not part of the public API, and can change in any release.
+#[doc(hidden)]
+pub mod __private {
+    pub mod environment {
+        pub use crate::environment::*;
+    }
+}

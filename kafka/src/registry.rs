@@ -76,7 +76,8 @@ impl SchemaRegistry {
         let read = self.record(context.delivery(), /* limit_size */ false).await.and_then(|record| {
             serde_json::from_value(record.to_value(Unset::Included)?).or_else(|_| {
                 let event = record.to_event()?;
-                einmal::json::decoded(event.data().map(AsRef::as_ref)).map_err(Undecoded::Unreadable)
+                einmal::__private::json::decoded(event.data().map(AsRef::as_ref))
+                    .map_err(Undecoded::Unreadable)
             })
         });
         read.map_err(|error| match error {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::__private::LogSource;
-use einmal::worker::quota::Amount;
+use einmal::__private::quota::Amount;
 use einmal::worker::{Ack, Assignment, Incoming, Refetch, Source};
 use einmal::{Delivery, Position};
 use rdkafka::error::RDKafkaErrorCode;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use einmal::__private::{IssueKind, IssueText};
 use einmal::jobs::JobIntake;
 use einmal::outbox::Bound;
-use einmal::worker::{IssueKind, IssueText};
 use einmal::{Backoff, Delivery, Unsettled};
 use rumqttc::QoS;
 use tokio::sync::OwnedSemaphorePermit;

@@ -3,9 +3,8 @@
 use std::net::Ipv6Addr;
 use std::{fmt, io};
 
-use einmal::__private::CertificateAdvice;
-use einmal::connect::__private::Dialer;
-use einmal::connect::{address, unquoted};
+use einmal::__private::{CertificateAdvice, Dialer, address};
+use einmal::connect::unquoted;
 use einmal::options::SystemClock;
 use einmal::{InvalidSetting, Password, Tls};
 use percent_encoding::percent_decode_str;
@@ -99,7 +98,7 @@ impl MqttConnection {
         tls.check(None)?;
         #[cfg(feature = "tls")]
         {
-            use einmal::connect::rustls_config::{UnusableRoot, client_config};
+            use einmal::__private::rustls_config::{UnusableRoot, client_config};
             let build = |tls: &Tls| Ok(std::sync::Arc::new(client_config(tls, UnusableRoot::Skip)?).into());
             let connector = einmal::__private::RenewingTls::new(tls.clone(), build(tls)?, build);
             Ok(Self { connector: Some(connector), ..self })

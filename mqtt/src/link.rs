@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use einmal::connect::__private::{Dialer, try_each_address};
+use einmal::__private::{Dialer, try_each_address};
 use einmal::connect::NoPassword;
 use rumqttc::{
     ConnAck, Connect, ConnectAuth, ConnectProperties, ConnectReturnCode, Disconnect, DisconnectReasonCode,

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::worker::{HealthCell, IssueKind, IssueText};
+use einmal::__private::{IssueKind, IssueText};
+use einmal::worker::HealthCell;
 use einmal::{Backoff, Origin};
 use rumqttc::{ConnAck, DisconnectReasonCode, Packet, PubAck, PubComp, PubRec, Publish, QoS, SubAck};
 use tokio::sync::Semaphore;

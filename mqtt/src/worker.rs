@@ -3,9 +3,10 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use einmal::__private::IssueKind;
 use einmal::jobs::{JobIntake, JobLetters, Jobs};
 use einmal::worker::{
-    Adapter, Chosen, HealthCell, IssueKind, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
+    Adapter, Chosen, HealthCell, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
 use einmal::{InvalidSetting, Settings};
 use tokio::sync::mpsc::unbounded_channel;

@@ -4,9 +4,9 @@ use std::fmt;
 
 use async_nats::rustls::{ClientConfig, RootCertStore};
 use async_nats::{ConnectOptions, ServerAddr};
-use einmal::__private::{CertificateAdvice, RenewingTls};
-use einmal::connect::rustls_config::{UnusableRoot, client_config, client_config_with_roots, root_store};
-use einmal::connect::{address, unquoted};
+use einmal::__private::rustls_config::{UnusableRoot, client_config, client_config_with_roots, root_store};
+use einmal::__private::{CertificateAdvice, RenewingTls, address};
+use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Password, Tls};
 use percent_encoding::percent_decode_str;
 

@@ -1,7 +1,7 @@
 //! Reads the ack floor of the consumer that a rebuild replaces.
 
 use async_trait::async_trait;
-use einmal::worker::{Log, LogBounds, LogProgress};
+use einmal::__private::{Log, LogBounds, LogProgress};
 use einmal::{Delivery, Position};
 
 use crate::NatsConfig;

@@ -6,8 +6,8 @@
 use std::error::Error;
 use std::net::IpAddr;
 
+use einmal::__private::address::{check_name, check_start, has_host, shown, unescaped};
 use einmal::__private::{Pem, trust_only_pem, with_identity_pem};
-use einmal::connect::address::{check_name, check_start, has_host, shown, unescaped};
 use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Tls};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};

@@ -8,9 +8,10 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::IssueKind;
 use einmal::DedupKey;
 use einmal::claim::{Claim, SettleRequest, Transition};
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::worker::HealthCell;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 

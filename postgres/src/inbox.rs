@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::tx_capacity::{PoolSize, TxCapacity};
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use einmal::store::queue::{EntryLocation, QueueChanges, QueueName, QueueStore};
 use einmal::store::single_write::SingleWriteStore;
 use einmal::store::steps::StepStore;
-use einmal::store::tx_capacity::{PoolSize, TxCapacity};
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{
     Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, TransactionalStore,

@@ -6,9 +6,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::IssueKind;
 use einmal::check::{Finding, Severity};
 use einmal::store::LocalState;
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::worker::HealthCell;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 

@@ -8,8 +8,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use einmal::__private::log_early;
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::__private::{IssueKind, log_early};
+use einmal::worker::HealthCell;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};

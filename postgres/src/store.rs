@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::__private::advisory;
+use einmal::__private::tx_capacity::{PoolSize, TxCapacity};
 use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
 use einmal::store::queue::QueueStore;
 use einmal::store::steps::StepStore;
-use einmal::store::tx_capacity::{PoolSize, TxCapacity};
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, StoreErrorKind, Timestamp};
 use futures_util::TryFutureExt;

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::tx_capacity::TxCapacity;
 use einmal::claim::{Claim, SettleRequest, Token};
 use einmal::store::queue::QueueChanges;
 use einmal::store::single_write::SingleWriteStore;
-use einmal::store::tx_capacity::TxCapacity;
 use einmal::{DedupKey, StoreError, StoreErrorKind, TransactionalStore, TxAnswer};
 use futures_util::FutureExt;
 use tokio::time::Instant;

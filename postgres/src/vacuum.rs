@@ -3,8 +3,9 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::IssueKind;
 use einmal::check::Finding;
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::worker::HealthCell;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 

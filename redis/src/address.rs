@@ -3,8 +3,9 @@
 
 use std::fmt;
 
+use einmal::__private::address;
 use einmal::InvalidSetting;
-use einmal::connect::{address, unquoted};
+use einmal::connect::unquoted;
 use percent_encoding::percent_decode_str;
 
 /// The host and port of a server.

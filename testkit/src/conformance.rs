@@ -71,6 +71,4 @@ pub mod steps;
 
 pub use harness::{Bounds, Harness};
 pub use list::{Case, cases};
-#[doc(hidden)]
-pub use optional::applies;
 pub use run::{block_on, failing};

@@ -62,9 +62,9 @@ pub use faulty::{Fault, Faults, FaultyStore, Method};
 pub use manual_source::{Handle, ManualAck, ManualSource, Settlement, SourceController, manual_source};
 pub use step_database::check_step_database;
 
-/// What the macros expand to. It is not public API.
+/// Items for the macros and for this crate's tests. They are not part of the public API.
 #[doc(hidden)]
 pub mod __private {
     pub use crate::conformance::erased::{AnyStore, ErasedCase, ErasedHarness};
-    pub use crate::conformance::optional::expect_applies;
+    pub use crate::conformance::optional::{applies, expect_applies};
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use crate::common::inbox::{CommitFault, MemoryInbox, RowWriter};
 use crate::common::*;
+use einmal::__private::Effect;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Record, Refusal, SettleAnswer};
 use einmal::worker::{Lanes, Worker};
-use einmal::{Answer, DedupStore, DedupStoreExt, Effect, Idempotent, Mode, Reply, RunError};
+use einmal::{Answer, DedupStore, DedupStoreExt, Idempotent, Mode, Reply, RunError};
 use einmal::{StoreErrorKind, TransactionalStore, TxAnswer};
 use einmal_testkit::{Fault, ManualClock, Method, Settlement};
 use futures_util::FutureExt;

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use einmal::__private::IssueKind;
 use einmal::InvalidSetting;
-use einmal::worker::IssueKind;
 use lapin::options::{ExchangeDeclareOptions, QueueBindOptions};
 use lapin::types::FieldTable;
 use lapin::{Channel, Connection, ExchangeKind};

@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::{Deployment, ReaderLease, ReaderSamples, sharing_missing_key};
+use einmal::__private::{BackupId, Deployment, ReaderLease, ReaderSamples, sharing_missing_key};
 use einmal::Delivery;
-use einmal::worker::{Assignment, BackupId, HealthCell, Incoming, Worker};
+use einmal::worker::{Assignment, HealthCell, Incoming, Worker};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
 use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery as LapinDelivery;

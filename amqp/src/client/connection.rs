@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use einmal::__private::{Dialer, try_each_address};
 use einmal::Password;
-use einmal::connect::__private::{Dialer, try_each_address};
 use einmal::connect::NoPassword;
 use einmal::options::SystemClock;
 use futures_util::{AsyncRead, AsyncWrite};

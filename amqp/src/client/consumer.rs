@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::__private::{Deployment, ReaderSamples, log_repeated};
+use einmal::__private::{Backups, Deployment, IssueKind, ReaderSamples, log_repeated};
 use einmal::Backoff;
-use einmal::worker::{Backups, HealthCell, IssueKind, Member, Worker};
+use einmal::worker::{HealthCell, Member, Worker};
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use einmal::worker::IssueKind;
+use einmal::__private::IssueKind;
 use lapin::options::QueueDeclareOptions;
 use lapin::{Channel, Connection};
 

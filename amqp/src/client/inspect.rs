@@ -9,8 +9,8 @@
 
 use std::sync::{MutexGuard, PoisonError};
 
+use einmal::__private::IssueKind;
 use einmal::check::{Finding, Severity};
-use einmal::worker::IssueKind;
 use lapin::Connection;
 use tokio::time::Instant;
 

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::__private::{Reader, ReaderLease};
+use einmal::__private::{IssueKind, Reader, ReaderLease};
 use einmal::Backoff;
 use einmal::check::Finding;
-use einmal::worker::IssueKind;
 use lapin::{Channel, Connection, Queue};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -3,7 +3,7 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use einmal::worker::IssueKind;
+use einmal::__private::IssueKind;
 use lapin::BasicProperties;
 use tokio::time::Instant;
 

@@ -12,8 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use amq_protocol::protocol::basic::gen_properties;
+use einmal::__private::IssueKind;
 use einmal::DeadLetter;
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::worker::HealthCell;
 use futures_util::StreamExt;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::FieldTable;

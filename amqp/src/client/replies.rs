@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::__private::log_repeated;
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::__private::{IssueKind, log_repeated};
+use einmal::worker::HealthCell;
 use einmal::{Backoff, DeadLetter, Delivery, Settled};
 use lapin::BasicProperties;
 use tokio_util::task::TaskTracker;

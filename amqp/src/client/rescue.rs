@@ -14,9 +14,9 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use einmal::__private::near_delivery_limit;
+use einmal::__private::{BackupId, Backups, IssueKind, near_delivery_limit};
 use einmal::Delivery;
-use einmal::worker::{Ack, BackupId, Backups, HealthCell, Incoming, IssueKind, Worker};
+use einmal::worker::{Ack, HealthCell, Incoming, Worker};
 use futures_util::future::OptionFuture;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;

@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use einmal::__private::{Reader, ReaderLease};
+use einmal::__private::{IssueKind, Reader, ReaderLease};
 use einmal::StoreError;
-use einmal::worker::IssueKind;
 use futures_util::future::OptionFuture;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};

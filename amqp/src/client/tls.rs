@@ -63,7 +63,7 @@ where
 
 #[cfg(feature = "tls")]
 fn client_config(tls: &Tls) -> io::Result<rustls::ClientConfig> {
-    use einmal::connect::rustls_config::{UnusableRoot, client_config_with_roots, root_store};
+    use einmal::__private::rustls_config::{UnusableRoot, client_config_with_roots, root_store};
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 

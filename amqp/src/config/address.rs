@@ -1,7 +1,7 @@
 //! Parses a broker address in the forms that people commonly write, into one lapin URI for each node.
 
+use einmal::__private::address::{check_name, check_start, has_host, shown, unescaped};
 use einmal::__private::{Pem, log_early, trust_also_pem, with_identity_pem};
-use einmal::connect::address::{check_name, check_start, has_host, shown, unescaped};
 use einmal::connect::unquoted;
 use einmal::{InvalidSetting, Tls};
 use lapin::uri::{AMQPScheme, AMQPUri};

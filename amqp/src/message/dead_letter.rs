@@ -75,8 +75,7 @@ fn last_death(properties: &BasicProperties) -> Option<&FieldTable> {
 #[cfg(test)]
 mod tests {
     use amq_protocol::protocol::basic::gen_properties;
-    use einmal::__private::route_of;
-    use einmal::KeptOriginal;
+    use einmal::__private::{KeptOriginal, route_of};
 
     use super::*;
     use crate::message::stored::from_stored;

@@ -5,8 +5,8 @@
 //! that lapin can't parse are retained too.
 
 use amq_protocol::protocol::basic::gen_properties;
-use einmal::__private::{route_of, with_route};
-use einmal::{Delivery, KeptOriginal, Settings};
+use einmal::__private::{KeptOriginal, route_of, with_route};
+use einmal::{Delivery, Settings};
 use lapin::BasicProperties;
 
 use crate::message::properties::{Properties, Reader, encoded_length};

@@ -1,7 +1,7 @@
 //! The extractor for URL-encoded forms.
 
+use einmal::__private::adapt::UNREADABLE;
 use einmal::__private::read_form;
-use einmal::adapt::UNREADABLE;
 use einmal::{Context, Failure};
 use serde::de::DeserializeOwned;
 

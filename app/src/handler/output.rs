@@ -1,7 +1,7 @@
 //! What a handler function can return.
 
 use bytes::Bytes;
-use einmal::adapt::AnyError;
+use einmal::__private::adapt::AnyError;
 use einmal::{Answers, Failure, Reply};
 use serde::Serialize;
 

@@ -4,8 +4,8 @@ use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
+use einmal::__private::adapt::{AttemptTimer, Running};
 use einmal::__private::steps_in_transaction;
-use einmal::adapt::{AttemptTimer, Running};
 use einmal::claim::Claim;
 use einmal::{Context, Failure, InTx, InvalidSetting, Policy, Reply, Run, TransactionalStore, TxHandler};
 

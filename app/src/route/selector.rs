@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use einmal::adapt::read_json;
+use einmal::__private::adapt::read_json;
 use einmal::format::Event;
 use einmal::{Delivery, Failure};
 use serde_json::Value;

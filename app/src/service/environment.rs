@@ -6,8 +6,8 @@ mod values;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use einmal::__private::Overrides;
 use einmal::connect::unquoted;
-use einmal::worker::Overrides;
 
 use self::values::Value;
 

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use axum::routing::post_service;
-use einmal::__private::{Followed, check_webhook};
+use einmal::__private::{Followed, Overrides, check_webhook};
 use einmal::jobs::JobWorker;
-use einmal::worker::Overrides;
 use einmal::{DedupStore, InvalidSetting, Policy, SystemClock};
 use einmal_http::webhook::{WebhookReceiver, WebhookReceiverBuilder};
 

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use einmal::__private::IssueKind;
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
 use einmal::store::LocalState;
-use einmal::worker::{Adapter, HealthCell, IssueKind, Summary, WorkerBuilder};
+use einmal::worker::{Adapter, HealthCell, Summary, WorkerBuilder};
 use einmal::{Clock, DedupStore, Delivery, Run};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;

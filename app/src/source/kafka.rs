@@ -5,7 +5,7 @@ use std::fmt;
 use einmal::__private::Followed;
 use einmal::worker::{Adapter, Chosen, Lanes, Worker};
 use einmal::{InvalidSetting, Password, Settings, Tls};
-use einmal_kafka::environment::Connection;
+use einmal_kafka::__private::environment::Connection;
 use einmal_kafka::rdkafka::ClientConfig;
 use einmal_kafka::{
     DeadLetterTopic, KafkaBuildError, KafkaConfig, KafkaConfigBuilder, KafkaDestination,
@@ -92,7 +92,8 @@ impl Kafka {
     }
 
     fn from_environment(environment: &Environment) -> Result<Self, InvalidSetting> {
-        let Connection { client, password, tokens } = einmal_kafka::environment::read(environment)?;
+        let Connection { client, password, tokens } =
+            einmal_kafka::__private::environment::read(environment)?;
         Ok(Self { password, tokens, ..client.into() })
     }
 

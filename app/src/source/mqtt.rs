@@ -1,7 +1,7 @@
 //! [`Mqtt`], the connection settings of a broker, and its topics as the source of a consumer.
 
+use einmal::__private::environment::{Environment, Names, both_set, missing, read_file};
 use einmal::InvalidSetting;
-use einmal::connect::environment::{Environment, Names, both_set, missing, read_file};
 use einmal::jobs::JobLetters;
 use einmal::worker::Lanes;
 use einmal_mqtt::{

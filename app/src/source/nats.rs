@@ -1,8 +1,8 @@
 //! [`Nats`], the connection settings of a server, and its JetStream consumers as the source of a consumer.
 
 use einmal::__private::Followed;
+use einmal::__private::environment::{Environment, Names, both_set, missing, read_file};
 use einmal::InvalidSetting;
-use einmal::connect::environment::{Environment, Names, both_set, missing, read_file};
 use einmal::connect::trimmed;
 use einmal::worker::Lanes;
 use einmal_nats::{

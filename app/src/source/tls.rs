@@ -1,7 +1,7 @@
 //! Reads a broker's certificates from the files that environment variables name.
 
+use einmal::__private::environment::{Environment, Names, missing};
 use einmal::__private::{Pem, trust_also_pem, with_identity_pem};
-use einmal::connect::environment::{Environment, Names, missing};
 use einmal::{InvalidSetting, Tls};
 
 /// Returns `None` if none of the variables is set.

@@ -17,7 +17,7 @@ fn broken() -> io::Result<()> {
     Err(io::Error::other("broken"))
 }
 
-async fn outcome<E: einmal::adapt::AnyError>(body: fn() -> Result<(), E>) -> Outcome {
+async fn outcome<E: einmal::__private::adapt::AnyError>(body: fn() -> Result<(), E>) -> Outcome {
     Harness::new(handler(move || async move { body() })).deliver("a", &1).await
 }
 

@@ -1,8 +1,8 @@
 //! Builds a Kafka client's settings from the connection flags and the environment, for `collect` and `doctor`.
 
 use anyhow::{Context, Result, bail};
-use einmal::connect::environment::Environment;
-use einmal_kafka::environment::{self, Connection, canonical_name};
+use einmal::__private::environment::Environment;
+use einmal_kafka::__private::environment::{self, Connection, canonical_name};
 use einmal_kafka::rdkafka::ClientConfig;
 use einmal_kafka::{KafkaConfig, KafkaConfigBuilder, Token, TokenProvider};
 

@@ -12,11 +12,13 @@ pub type Names = &'static [&'static str];
 /// A variable that is set, with its value.
 pub type Found<'a> = (&'static str, &'a str);
 
+/// The names and values of environment variables.
 #[allow(missing_debug_implementations, reason = "the values can be secrets")]
 #[must_use]
 pub struct Environment(HashMap<String, String>);
 
 impl Environment {
+    /// Creates an environment that has only these variables.
     pub fn new(variables: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>) -> Self {
         Self(variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect())
     }
@@ -38,6 +40,9 @@ impl Environment {
 
     /// Returns the setting under any of its spellings. An empty variable counts as not set, because templates leave
     /// such variables behind.
+    ///
+    /// # Errors
+    /// Fails if two spellings have different values.
     pub fn get(&self, names: Names) -> Result<Option<Found<'_>>, InvalidSetting> {
         let found = names.iter().filter_map(|name| Some((*name, trimmed(self.0.get(*name)?))));
         let mut found = found.filter(|(_, value)| !value.is_empty());
@@ -51,6 +56,9 @@ impl Environment {
     }
 
     /// Returns a password that is given directly, or as a file that is read again at each login.
+    ///
+    /// # Errors
+    /// Fails if the variables contradict each other, or the file can't be read.
     pub fn password(
         &self,
         direct: Names,
@@ -65,12 +73,17 @@ impl Environment {
     }
 }
 
+/// Reads the file that a variable names.
+///
+/// # Errors
+/// Fails if the file can't be read as text.
 pub fn read_file((name, path): Found<'_>) -> Result<String, InvalidSetting> {
     // The path is not shown, because a secret that was put into the wrong variable would be shown instead.
     std::fs::read_to_string(path)
         .map_err(|error| InvalidSetting::new(name, format!("must name a readable file: {error}")))
 }
 
+/// Returns the error for two variables that exclude each other.
 #[must_use]
 pub fn both_set(one: &'static str, other: &str) -> InvalidSetting {
     InvalidSetting::new(one, format!("and {other} are both set: set only one"))

@@ -4,8 +4,8 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::decode::TOO_LARGE_FOR_STORE;
-use super::{Enqueued, Job, JobDecoder, JobError, JobLetters, JobWorker, Jobs, Write};
+use super::decode::{JobDecoder, TOO_LARGE_FOR_STORE};
+use super::{Enqueued, Job, JobError, JobLetters, JobWorker, Jobs, Write};
 use crate::cancellation::Stop;
 use crate::dead_letter::hook;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};

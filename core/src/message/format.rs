@@ -3,7 +3,7 @@
 //!
 //! Dead letters and waiting messages keep the original bytes, and are decoded again when they run.
 
-mod array;
+pub(crate) mod array;
 pub(crate) mod celery;
 mod cloud_events;
 mod connect;
@@ -23,7 +23,8 @@ use std::sync::Arc;
 pub use async_trait::async_trait;
 use bytes::Bytes;
 
-pub use self::array::{JsonArray, split_array, value_at};
+pub use self::array::JsonArray;
+pub(crate) use self::array::{split_array, value_at};
 pub use self::cloud_events::CloudEvents;
 pub use self::connect::KafkaConnect;
 pub use self::debezium::Debezium;

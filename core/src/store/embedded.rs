@@ -97,7 +97,7 @@ use crate::message::id::DedupKey;
 
 pub use self::check::check_capacity;
 pub(crate) use self::config::BaseConfig;
-pub use self::config::{Durability, EmbeddedConfig, EmbeddedConfigBuilder, WritePoint};
+pub use self::config::{Durability, EmbeddedConfig, EmbeddedConfigBuilder};
 pub use self::engine::Engine;
 pub use self::file_system::check_file_system;
 pub use self::format::StoreFormat;

@@ -24,8 +24,6 @@ use crate::error::StoreError;
 
 #[doc(no_inline)]
 pub use super::embedded::Durability;
-#[doc(hidden)]
-pub use super::embedded::WritePoint;
 
 /// An embedded store on sled.
 ///

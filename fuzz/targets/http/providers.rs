@@ -322,7 +322,7 @@ fn adyen(request: &Request) -> Option<Vec<u8>> {
     if header(request, "hmacsignature").is_some() {
         return Some(request.body().to_vec());
     }
-    let body: HashMap<String, &RawValue> = einmal::json::read(request.body()).ok()?;
+    let body: HashMap<String, &RawValue> = einmal::__private::json::read(request.body()).ok()?;
     let items: Vec<&RawValue> = serde_json::from_str(body.get("notificationItems")?.get()).ok()?;
     let signed = |item: &&RawValue| {
         let item: Value = serde_json::from_str(item.get()).ok()?;
@@ -337,7 +337,7 @@ fn adyen(request: &Request) -> Option<Vec<u8>> {
 }
 
 fn sns(request: &Request) -> Option<Vec<u8>> {
-    let body: Value = einmal::json::read(request.body()).ok()?;
+    let body: Value = einmal::__private::json::read(request.body()).ok()?;
     let names = match body.get("Type")?.as_str()? {
         "Notification" => "Message MessageId Subject Timestamp TopicArn Type",
         _ => "Message MessageId SubscribeURL Timestamp Token TopicArn Type",

@@ -149,7 +149,7 @@ impl Accept {
             on_unknown: None,
             attempts: None,
             backoff: Backoff::default(),
-            time_limit: einmal::defaults::OPERATION_TIME_LIMIT,
+            time_limit: einmal::__private::defaults::OPERATION_TIME_LIMIT,
             bound: Bound::default(),
             worker: WorkerConfig::default(),
         }
@@ -289,7 +289,7 @@ impl Accept {
     /// Returns how often the handler may run.
     pub(super) fn max_attempts(&self) -> u32 {
         match self.has_default_retries() {
-            true => einmal::defaults::OPERATION_ATTEMPTS,
+            true => einmal::__private::defaults::OPERATION_ATTEMPTS,
             false => self.attempts.unwrap_or(1),
         }
     }

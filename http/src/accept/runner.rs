@@ -9,9 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::adapt::{AttemptTimer, Running};
+use einmal::__private::Effect;
+use einmal::__private::adapt::{AttemptTimer, Running};
 use einmal::claim::Claim;
-use einmal::{Context, Effect, Failure, Recovered, Reply, Run};
+use einmal::{Context, Failure, Recovered, Reply, Run};
 use futures_util::FutureExt;
 use http::{Request, Response, StatusCode, response};
 use http_body_util::Full;

@@ -158,7 +158,7 @@ fn finished_status(response: &Response<Body<()>>, is_complete: bool) -> Value {
     let handler_problem = response.body().buffered().filter(|_| {
         content_type.is_some_and(|content_type| content_type.essence_str() == "application/problem+json")
     });
-    let error = handler_problem.and_then(|body| einmal::json::read(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
+    let error = handler_problem.and_then(|body| einmal::__private::json::read(body).ok()).filter(Value::is_object).unwrap_or_else(|| {
         json!({ "title": code.canonical_reason().unwrap_or("The request failed"), "status": code.as_u16(), "detail": "see the operation's result for the response" })
     });
     json!({ "status": "failed", "response": head, "error": error })

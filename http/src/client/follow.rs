@@ -139,7 +139,8 @@ impl Follower<'_> {
             return false;
         };
         let body = read_limited(response.into()).await.unwrap_or_default();
-        einmal::json::read(&body).is_ok_and(|Status { status }| status == "succeeded" || status == "failed")
+        einmal::__private::json::read(&body)
+            .is_ok_and(|Status { status }| status == "succeeded" || status == "failed")
     }
 
     fn retry_after(&self, response: &Response) -> Duration {

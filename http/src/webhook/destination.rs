@@ -131,7 +131,7 @@ impl WebhookDestination {
         at_once: 64,
         max_attempts: u32::MAX,
         max_age: None,
-        __private_default_max_age: einmal::defaults::WEBHOOK_MAX_AGE,
+        __private_default_max_age: einmal::__private::defaults::WEBHOOK_MAX_AGE,
         backoff: Backoff { initial: Duration::from_secs(5), factor: 3.0, max: Duration::from_secs(6 * 3600) },
         stalled_after: None,
         dead_letter_holds_key: true,

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use einmal::format::split_array;
+use einmal::__private::split_array;
 use serde_json::{Number, Value};
 
 use super::verify::{Refused, Verified, Webhook};
@@ -117,7 +117,7 @@ fn identifies_one_of_several_events(id: &str, body: &[u8]) -> bool {
     }
     let is_list =
         |value: &Value| value.as_array().is_some_and(|events| !events.iter().all(|event| has(event, id)));
-    match einmal::json::read(body) {
+    match einmal::__private::json::read(body) {
         Ok(Value::Object(members)) => {
             matches!(members.values().filter(|member| has(member, id)).collect::<Vec<_>>()[..], [one] if is_list(one))
         }

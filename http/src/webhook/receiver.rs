@@ -26,11 +26,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::__private::log_repeated;
+use einmal::__private::{UnusableMessages, log_repeated};
 use einmal::worker::HealthCell;
 use einmal::{
     Clock, DeadLetter, DeadLetterReason, DeadLetters, Delivery, Disposition, Header, IdSource, Identify,
-    Later, Mode, ModeSwitch, Origin, Position, Settled, Unsettled, UnusableMessages,
+    Later, Mode, ModeSwitch, Origin, Position, Settled, Unsettled,
 };
 use futures_util::future::BoxFuture;
 use http::request::Parts;
@@ -407,12 +407,13 @@ async fn dead_letter_whole_body(
     let dead_letters = dead_letters.ok_or_else(|| refuse(endpoint, tenant, Refused::Events))?;
     let body = whole.payload().map(AsRef::as_ref).unwrap_or_default();
     // Lone surrogates have been ruled out as the cause.
-    let repaired = einmal::json::repaired(body);
-    let reason =
-        DeadLetterReason::BadId(match einmal::json::unparsable(Some(repaired.as_deref().unwrap_or(body))) {
+    let repaired = einmal::__private::json::repaired(body);
+    let reason = DeadLetterReason::BadId(
+        match einmal::__private::json::unparsable(Some(repaired.as_deref().unwrap_or(body))) {
             Some(problem) => format!("{}, but the body can't be read: {problem}", Refused::Events),
             None => Refused::Events.to_string(),
-        });
+        },
+    );
     publish(endpoint, &**dead_letters, DeadLetter::from_message(whole, reason, endpoint.clock.wall())).await
 }
 

@@ -151,8 +151,8 @@ mod tests {
     use std::sync::Mutex;
     use std::sync::mpsc::channel;
 
+    use einmal::__private::quota::Amount;
     use einmal::worker::HealthCell;
-    use einmal::worker::quota::Amount;
     use rdkafka::ClientConfig;
     use rdkafka::mocking::MockCluster;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::__private::Deployment;
-use einmal::worker::quota::Amount;
+use einmal::__private::quota::Amount;
 use einmal::worker::{HealthCell, Member, WorkerConfig};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;

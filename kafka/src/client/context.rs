@@ -5,8 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use einmal::__private::Repeats;
-use einmal::worker::IssueKind;
+use einmal::__private::{IssueKind, Repeats};
 use rdkafka::TopicPartitionList;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel as Level;

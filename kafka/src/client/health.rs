@@ -6,8 +6,8 @@ pub(crate) mod topics;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use einmal::__private::log_repeated;
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::__private::{IssueKind, log_repeated};
+use einmal::worker::HealthCell;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::statistics::Partition;
 

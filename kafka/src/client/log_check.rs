@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::__private::IssueKind;
+use einmal::worker::HealthCell;
 
 /// The tested release of librdkafka. Before you change it, run the tests `consumer_protocol`, `recreated`,
 /// `static_membership` and `topics`.

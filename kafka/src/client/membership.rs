@@ -10,7 +10,8 @@
 
 use std::time::Duration;
 
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::__private::IssueKind;
+use einmal::worker::HealthCell;
 
 /// How long beyond the session timeout a consumer may stay outside its group. A consumer that replaces a killed one
 /// normally waits for one session timeout.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal::worker::IssueKind;
+use einmal::__private::IssueKind;
 use rdkafka::statistics::{Statistics, Topic};
 
 use crate::client::health::partitions::{THROTTLED, fetch_problem, format_list, partition_statistics};

@@ -1,8 +1,8 @@
 //! Reads the committed offsets of the group that a rebuild replaces, and whether it has members.
 
 use async_trait::async_trait;
+use einmal::__private::{Log, LogBounds, LogProgress};
 use einmal::Position;
-use einmal::worker::{Log, LogBounds, LogProgress};
 use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::error::{KafkaError as ClientError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::{Offset, TopicPartitionList};

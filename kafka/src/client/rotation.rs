@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::__private::Deployment;
-use einmal::__private::log_repeated;
+use einmal::__private::{Deployment, IssueKind, log_repeated};
 use einmal::Password;
-use einmal::worker::{Incoming, IssueKind, Member, Source, Worker, WorkerConfig};
+use einmal::worker::{Incoming, Member, Source, Worker, WorkerConfig};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
+use einmal::__private::IssueKind;
 use einmal::check::{Finding, Severity};
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::worker::HealthCell;
 use rdkafka::consumer::Consumer;
 use tokio_util::sync::CancellationToken;
 

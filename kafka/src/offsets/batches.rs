@@ -1,7 +1,7 @@
 //! Gives each assigned partition the capacity for up to two full batches, and reports a limit that allows none.
 
 use einmal::__private::BatchNeeds;
-use einmal::worker::quota::Amount;
+use einmal::__private::quota::Amount;
 use einmal::worker::{Lanes, Limits, WorkerConfig};
 
 use crate::offsets::partition::Partition;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::__private::BatchNeeds;
+use einmal::__private::quota::{Amount, Quota};
 use einmal::Delivery;
-use einmal::worker::quota::{Amount, Quota};
 use einmal::worker::{Incoming, WorkerConfig};
 use tokio::sync::oneshot;
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeBounds;
 
+use einmal::__private::quota::Amount;
 use einmal::Delivery;
-use einmal::worker::quota::Amount;
 use tokio::sync::oneshot::Sender;
 
 /// Each offset of `all` is in at most one of the maps.

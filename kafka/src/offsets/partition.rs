@@ -10,10 +10,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::quota::Amount;
 use einmal::__private::tombstone_after_gap;
 use einmal::Delivery;
 use einmal::worker::Incoming;
-use einmal::worker::quota::Amount;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::OffsetCommit;

@@ -3,7 +3,7 @@
 //! Invariant: Stuck partitions hold no capacity that others need.
 //! Tested by `healthy_partition_runs_beside_199_stuck_ones_which_complete_after_a_rebalance`.
 
-use einmal::worker::quota::{Amount, Quota, Scheduler, Standing};
+use einmal::__private::quota::{Amount, Quota, Scheduler, Standing};
 use einmal::worker::{Lanes, WorkerConfig};
 
 use crate::offsets::partition::Partition;

@@ -55,10 +55,10 @@ impl Predecessor {
 mod tests {
     use std::time::Duration;
 
+    use einmal::__private::quota::Amount;
     use einmal::Position;
     use einmal::format::{Debezium, Format};
     use einmal::worker::Ack;
-    use einmal::worker::quota::Amount;
 
     use super::*;
     use crate::offsets::ledger::Ledger;

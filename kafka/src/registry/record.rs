@@ -89,7 +89,7 @@ impl Record {
 
     pub(super) fn to_value(&self, unset: Unset) -> Result<Value, Undecoded> {
         match self {
-            Self::Json(json) => einmal::json::decoded(Some(json)).map_err(Undecoded::Unreadable),
+            Self::Json(json) => einmal::__private::json::decoded(Some(json)).map_err(Undecoded::Unreadable),
             Self::Avro(value, schema) => avro::to_json(value, schema, Style::Raw).map_err(unreadable),
             Self::Protobuf(message) => serialize(message, unset, serde_json::value::Serializer),
         }

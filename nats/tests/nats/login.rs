@@ -1,9 +1,9 @@
 //! Logins, permissions and TLS.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+use einmal::__private::rustls_config::{UnusableRoot, client_config};
 use einmal::Policy;
 use einmal::check::{Finding, Severity};
-use einmal::connect::rustls_config::{UnusableRoot, client_config};
 use einmal_nats::{
     NatsConfig, NatsConfigBuilder, NatsConnection, NatsDestination, NatsWorker, Password, Tls, check,
 };

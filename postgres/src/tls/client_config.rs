@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use einmal::connect::rustls_config::{UnusableRoot, client_config, client_config_with_roots, root_store};
+use einmal::__private::rustls_config::{UnusableRoot, client_config, client_config_with_roots, root_store};
 use einmal::{InvalidSetting, Tls};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;

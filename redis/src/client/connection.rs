@@ -8,9 +8,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::CertificateAdvice;
+use einmal::__private::{CertificateAdvice, Dialer, try_each_address};
 use einmal::Password;
-use einmal::connect::__private::{Dialer, try_each_address};
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Cmd, FromRedisValue, Pipeline, RedisConnectionInfo, RedisResult, Value, cmd,

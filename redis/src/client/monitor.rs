@@ -5,8 +5,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use einmal::__private::IssueKind;
 use einmal::check::Finding;
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::worker::HealthCell;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 

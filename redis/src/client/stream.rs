@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use einmal::connect::__private::Dialer;
+use einmal::__private::Dialer;
 use einmal::options::SystemClock;
 use einmal::{InvalidSetting, Tls};
 use tokio::io::{AsyncRead, AsyncWrite};

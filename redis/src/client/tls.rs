@@ -5,7 +5,7 @@
 use std::io;
 use std::sync::Arc;
 
-use einmal::connect::rustls_config::{UnusableRoot, client_config};
+use einmal::__private::rustls_config::{UnusableRoot, client_config};
 use einmal::{InvalidSetting, Tls};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;

@@ -10,7 +10,8 @@ use aws_sdk_sqs::primitives::Blob;
 use aws_sdk_sqs::types::MessageAttributeValue;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use einmal::{Delivery, Header, KeptOriginal};
+use einmal::__private::KeptOriginal;
+use einmal::{Delivery, Header};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use einmal::__private::with_test_format;
+use einmal::__private::{WritePoint, with_test_format};
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Rules, Token};
-use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine, WritePoint};
+use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, Engine};
 use einmal::store::queue::QueueStore;
 use einmal::store::steps::{StepWrite, StoredStep};
 use einmal::store::{fjall::Fjall, sled::Sled};

@@ -12,9 +12,10 @@ use einmal::store::queue::{
 };
 use einmal::{DedupKey, DedupStore, DedupStoreExt, MemoryConfig, MemoryStore, Policy, StoreError};
 use einmal_test_support::hooks::{Hooked, Hooks};
+use einmal_testkit::__private::applies;
 use einmal_testkit::ManualClock;
 use einmal_testkit::conformance::queue::erase;
-use einmal_testkit::conformance::{Bounds, Harness, applies};
+use einmal_testkit::conformance::{Bounds, Harness};
 
 type Result<T> = std::result::Result<T, StoreError>;
 

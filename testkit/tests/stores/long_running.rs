@@ -9,14 +9,12 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::__private::with_test_format;
+use einmal::__private::{WritePoint, with_test_format};
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, Rules, Token};
 use einmal::jobs::{Job, Jobs};
 use einmal::outbox::{Message, Outbox};
 use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
-use einmal::store::embedded::{
-    EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, Engine, WritePoint,
-};
+use einmal::store::embedded::{EmbeddedConfig, EmbeddedConfigBuilder, EmbeddedStore, EmbeddedTx, Engine};
 use einmal::store::queue::QueueStore;
 use einmal::{
     Context, DedupStore, DedupStoreExt, Durability, Failure, Incomplete, Reply, StoreError, StoreFormat,

@@ -23,7 +23,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use async_trait::async_trait;
-use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, EmbeddedTx, Engine, WritePoint};
+use einmal::__private::WritePoint;
+use einmal::store::embedded::{EmbeddedConfig, EmbeddedStore, EmbeddedTx, Engine};
 use einmal::store::{fjall::Fjall, sled::Sled};
 use einmal::worker::pull::PullClient;
 use einmal::worker::{Lanes, Member, Source, Worker, WorkerConfig};

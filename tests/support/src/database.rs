@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::tx_capacity::{PoolSize, TxCapacity};
 use einmal::claim::state::{self, Change};
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Record, Refusal, SettleAnswer,
@@ -17,7 +18,6 @@ use einmal::store::queue::{self, AcceptAnswer, AcceptRequest, QueueChanges, Queu
 use einmal::store::single_write::{
     Begin, Finish, Finished, Found, Lookup, LookupResponse, Marker, NewKey, SingleWriteStore,
 };
-use einmal::store::tx_capacity::{PoolSize, TxCapacity};
 use einmal::store::{Groups, LocalState};
 use einmal::{
     Capabilities, Clock, DedupKey, DedupStore, MemoryStore, Purged, Stats, StoreError, StoreErrorKind,

@@ -4,7 +4,7 @@
 mod page;
 mod values;
 
-use einmal::defaults::RETRY_DEADLINE;
+use einmal::__private::defaults::RETRY_DEADLINE;
 use einmal::outbox::Outbox;
 use einmal::relay::{DeliveryPolicy, Destination};
 use einmal::worker::DurableRetries;

@@ -6,9 +6,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use einmal::__private::rustls_config::{UnusableRoot, client_config};
 use einmal::__private::{Pem, RenewingTls, trust_also_pem, with_identity_pem};
 use einmal::Tls;
-use einmal::connect::rustls_config::{UnusableRoot, client_config};
 use einmal_services::certificates::{Certificates, Renewal};
 
 use crate::capture::capture_logs;

@@ -9,10 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::task::{self, Poll, Wake, Waker};
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, LookupStore, Running};
+use einmal::__private::Effect;
+use einmal::__private::adapt::{AttemptTimer, LookupStore, Running};
+use einmal::__private::tx_capacity::TxCapacity;
 use einmal::claim::Claim;
-use einmal::store::tx_capacity::TxCapacity;
-use einmal::{Context, Effect, Failure, InvalidSetting, Policy, Run};
+use einmal::{Context, Failure, InvalidSetting, Policy, Run};
 use futures_util::task::AtomicWaker;
 use tokio_util::sync::CancellationToken;
 

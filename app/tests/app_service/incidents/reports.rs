@@ -374,7 +374,7 @@ async fn each_remedy_for_a_full_retry_queue_clears_the_issue() {
 async fn messages_of_a_removed_topic_can_be_redriven_after_their_deadline() {
     let shop = Shop::with_backlog(30).await;
     shop.fix();
-    tokio::time::advance(einmal::defaults::RETRY_DEADLINE + 3600 * SECOND).await;
+    tokio::time::advance(einmal::__private::defaults::RETRY_DEADLINE + 3600 * SECOND).await;
     let moved = shop.start("payments-v2", |ledger| ledger).await;
     sleep(30 * SECOND).await;
     let all = shop.operator.select(&Filter::default()).await.unwrap();

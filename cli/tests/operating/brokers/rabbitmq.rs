@@ -64,7 +64,7 @@ impl Rabbit {
         let running = Arc::clone(&worker);
         // Without a health issue, the worker would be ready before it has started. The consumer clears this issue
         // once it is consuming from the queue.
-        worker.health().issue(einmal::worker::IssueKind::AmqpConsumer).fail_readiness("not started");
+        worker.health().issue(einmal::__private::IssueKind::AmqpConsumer).fail_readiness("not started");
         self.fixture
             .workers
             .lock()

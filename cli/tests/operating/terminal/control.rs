@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::IssueKind;
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{Actor, Operator};
-use einmal::worker::{CircuitBreaker, IssueKind};
+use einmal::worker::CircuitBreaker;
 use einmal::{Context, Failure, Scope};
 use serde_json::json;
 

@@ -19,7 +19,8 @@ use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::health::{IssueKind, IssueText};
 use crate::message::delivery::Delivery;
-use crate::worker::{BackupId, Backups, Shared, Worker};
+use crate::worker::input::backups::{BackupId, Backups};
+use crate::worker::{Shared, Worker};
 
 /// Workers recognize each other's backups by this text, so it must not change.
 const DETAIL: &str = "backup of a message that is close to the broker's delivery limit; it is removed when the message \

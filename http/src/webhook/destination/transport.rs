@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use einmal::connect::__private::Dialer;
-use einmal::connect::rustls_config::{UnusableRoot, client_config};
+use einmal::__private::Dialer;
+use einmal::__private::rustls_config::{UnusableRoot, client_config};
 use einmal::{Clock, InvalidSetting, Tls};
 use futures_util::future::BoxFuture;
 use http::{Request, Response, response};

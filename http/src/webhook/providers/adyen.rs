@@ -55,8 +55,8 @@ fn check(provider: &Provider, webhook: &Webhook<'_>) -> Result<Verified, Refused
     }
     for event in &mut events {
         // Half an emoji in an unsigned field must not hide the signature.
-        let repaired = einmal::json::repaired(&event.payload);
-        let element: Value = einmal::json::read(repaired.as_deref().unwrap_or(&event.payload))
+        let repaired = einmal::__private::json::repaired(&event.payload);
+        let element: Value = einmal::__private::json::read(repaired.as_deref().unwrap_or(&event.payload))
             .map_err(|_| Refused::Signature)?;
         let field = |pointer: &str| match element.pointer(&format!("/NotificationRequestItem{pointer}")) {
             Some(Value::String(text)) => text.clone(),

@@ -44,7 +44,7 @@ fn events(webhook: &Webhook<'_>) -> Result<Verified, Refused> {
         let code = webhook.id_at("/0/data/validationCode").ok_or(Refused::Events)?;
         return Ok(Verified::Handshake(Answer::json(json!({ "validationResponse": code }).to_string())));
     }
-    if einmal::json::without_mark(webhook.body).trim_ascii_start().starts_with(b"{") {
+    if einmal::__private::json::without_mark(webhook.body).trim_ascii_start().starts_with(b"{") {
         return Ok(Verified::Event(id(webhook)));
     }
     let mut verified = webhook.events("", id)?;

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use einmal::{Clock, json};
+use einmal::__private::json;
+use einmal::Clock;
 
 use super::Provider;
 use crate::webhook::{Refused, Verified, Webhook};

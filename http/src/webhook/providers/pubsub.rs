@@ -57,7 +57,7 @@ fn identify_message(webhook: &Webhook<'_>) -> Verified {
         let subscription = webhook.header("x-goog-pubsub-subscription-name").unwrap_or_default();
         return Verified::Event(ids::qualified(subscription, id));
     }
-    let wrapped = einmal::json::read::<Wrapped>(webhook.body).ok();
+    let wrapped = einmal::__private::json::read::<Wrapped>(webhook.body).ok();
     Verified::Event(
         wrapped.and_then(|it| ids::qualified(&it.subscription, &it.message.id.or(it.message.message_id)?)),
     )

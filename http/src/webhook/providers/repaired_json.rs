@@ -3,7 +3,8 @@
 //! The provider's check first runs on the body as it is. It gets repaired JSON only if that leaves an event without an
 //! ID, because a fallback ID may be stored already. Signatures are always checked against the original bytes.
 
-use einmal::{Clock, MissingIdPolicy, json};
+use einmal::__private::json;
+use einmal::{Clock, MissingIdPolicy};
 use serde_json::Value;
 
 use super::Provider;

@@ -56,7 +56,7 @@ impl Provider {
             let token = webhook.header("i-twilio-idempotency-token").ok().map(str::to_owned);
             match token.or_else(message_status_id) {
                 // Event Streams can send several events in one array.
-                None if einmal::json::without_mark(webhook.body).starts_with(b"[") => {
+                None if einmal::__private::json::without_mark(webhook.body).starts_with(b"[") => {
                     webhook.events("", |event| event.member("id"))
                 }
                 id => Ok(Verified::Event(id)),

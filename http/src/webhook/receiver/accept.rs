@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use einmal::__private::enqueue_events;
-use einmal::__private::log_repeated;
-use einmal::jobs::{Job, JobDecoder, JobError, Jobs, MAX_JOB};
+use einmal::__private::{JobDecoder, enqueue_events, log_repeated};
+use einmal::jobs::{Job, JobError, Jobs, MAX_JOB};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,
     Scope, Unsettled,

@@ -3,16 +3,18 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use einmal::__private::{ErasedIdempotent, build_worker, monitor_webhook};
-use einmal::defaults;
+use einmal::__private::{
+    ErasedIdempotent, JobDecoder, Overrides, UnusableMessages, build_worker, defaults, log_settings,
+    monitor_webhook,
+};
 use einmal::format::Format;
-use einmal::jobs::{JobDecoder, JobLetters, JobWorker, JobWorkerBuilder, Jobs};
+use einmal::jobs::{JobLetters, JobWorker, JobWorkerBuilder, Jobs};
 use einmal::outbox::{Bound, Outbox};
-use einmal::worker::{DurableRetries, Lanes, Overrides, WorkerConfig, log_settings};
+use einmal::worker::{DurableRetries, Lanes, WorkerConfig};
 use einmal::{
     Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, Identify, InTx,
     InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings, SystemClock,
-    TransactionalStore, TxHandler, UnusableMessages,
+    TransactionalStore, TxHandler,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;

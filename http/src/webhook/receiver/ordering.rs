@@ -4,8 +4,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use einmal::__private::{form_field, string_or_number};
-use einmal::format::value_at;
+use einmal::__private::{form_field, string_or_number, value_at};
 use einmal::worker::Lanes;
 use einmal::{Delivery, InvalidSetting};
 

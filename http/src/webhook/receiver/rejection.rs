@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use einmal::__private::UNSERIALIZABLE_RESULT;
-use einmal::adapt::{NO_ROUTE, NO_TYPE, PERMANENT, UNREADABLE};
+use einmal::__private::adapt::{NO_ROUTE, NO_TYPE, PERMANENT, UNREADABLE};
 use http::StatusCode;
 
 use super::WebhookReceiverBuilder;

@@ -8,7 +8,7 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use einmal::worker::IssueKind;
+use einmal::__private::IssueKind;
 
 use super::ReceiverState;
 use crate::webhook::verify::{Refused, Verified};

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::__private::IssueKind;
+use einmal::worker::HealthCell;
 use rdkafka::Statistics;
 use rdkafka::statistics::{Broker, Partition};
 

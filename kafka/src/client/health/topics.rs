@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use einmal::worker::{HealthCell, IssueKind};
+use einmal::__private::IssueKind;
+use einmal::worker::HealthCell;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use regex_lite::Regex;
 

@@ -4,8 +4,8 @@
 
 use std::collections::HashMap;
 
+use einmal::__private::Dialer;
 use einmal::check::Finding;
-use einmal::connect::__private::Dialer;
 use futures_util::StreamExt;
 use redis::aio::PubSub;
 use redis::{RedisError, cmd};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, Batch, Effects, LookupStore, Routed, Running, run_routes};
+use einmal::__private::adapt::{AttemptTimer, Batch, Effects, LookupStore, Routed, Running, run_routes};
+use einmal::__private::tx_capacity::TxCapacity;
 use einmal::claim::Claim;
-use einmal::store::tx_capacity::TxCapacity;
 use einmal::{Context, Delivery, Failure, InTx, Policy, Run};
 
 use crate::database::Client;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use einmal::worker::{IssueKind, QueueIssueKind};
+use einmal::__private::{IssueKind, QueueIssueKind};
 
 #[test]
 fn runbook_has_an_entry_for_every_health_issue_and_no_other() {

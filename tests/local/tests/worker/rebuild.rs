@@ -2,11 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
+use einmal::__private::{Log, LogBounds, LogProgress};
 use einmal::jobs::{Job, Jobs};
 use einmal::outbox::{Outbox, Producer};
-use einmal::worker::{
-    Adapter, Chosen, DurableRetries, Lanes, Log, LogBounds, LogProgress, Rebuild, Worker, WorkerBuilder,
-};
+use einmal::worker::{Adapter, Chosen, DurableRetries, Lanes, Rebuild, Worker, WorkerBuilder};
 use einmal::{
     Answers, Clock, Context, Delivery, Failure, InvalidSetting, OnLate, Policy, Position, Reply, Settings,
     Timestamp,

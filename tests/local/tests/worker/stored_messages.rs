@@ -421,7 +421,7 @@ async fn consumer_of_another_topic_in_the_same_scope_never_runs_a_stored_message
         sleep(if returns { 3 * SECOND } else { 61 * MINUTE }).await;
         assert!(other.dead_letters.published().is_empty(), "its short deadline is not theirs");
         if !returns {
-            sleep(einmal::defaults::RETRY_DEADLINE).await;
+            sleep(einmal::__private::defaults::RETRY_DEADLINE).await;
         }
         assert!(other.calls("").is_empty());
         assert_eq!(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use einmal::adapt::{AttemptTimer, Running};
+use einmal::__private::adapt::{AttemptTimer, Running};
 use einmal::claim::Claim;
 use einmal::{Context, Failure, InTx, Reply, Run, TxHandler};
 

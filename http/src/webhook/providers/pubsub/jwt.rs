@@ -141,7 +141,7 @@ fn read_keys(json: &[u8]) -> Option<Vec<Key>> {
         let public = RsaPublicKeyComponents { n: number("n")?, e: number("e")? };
         Some(Key { id: key.get("kid")?.as_str()?.to_owned(), public })
     };
-    let set: Value = einmal::json::read(json).ok()?;
+    let set: Value = einmal::__private::json::read(json).ok()?;
     let keys: Vec<Key> = set.get("keys")?.as_array()?.iter().filter_map(key).collect();
     (!keys.is_empty()).then_some(keys)
 }

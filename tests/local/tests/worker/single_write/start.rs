@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use einmal::worker::{CircuitBreaker, IssueKind, Lanes, Overrides, PauseSwitch, RateLimit, WorkerBuilder};
+use einmal::__private::{IssueKind, Overrides};
+use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch, RateLimit, WorkerBuilder};
 use einmal::{Clock, DedupStore, Idempotent, InboxMode, OnExpired, Policy};
 use einmal_test_support::database::Client;
 use einmal_test_support::logs::Logs;
