@@ -187,7 +187,7 @@
 //!
 //! The lists below have what most applications need. Further handler arguments are in [`extract`], the stores' types
 //! are in [`store`], and the other types in this crate's signatures are in [`types`]. Many of these also have a short
-//! path, such as `einmal_app::Lanes`. Rarer settings and the fjall store are documented in the core crate, [`einmal`].
+//! path, such as [`CircuitBreaker`]. Rarer settings and the fjall store are documented in the core crate, [`einmal`].
 //! So are the modules [`jobs`], [`outbox`], [`relay`] and [`operator`], which you can import from `einmal_app` too.
 //!
 //! Your `Cargo.toml` needs none of the underlying crates. With their features, you can import them from `einmal_app`:
@@ -271,69 +271,79 @@ pub type SqlxStore = einmal_postgres::Inbox<sqlx_0_9::PgPool>;
 
 // Other crates, which the text of the front page lists.
 #[cfg(feature = "http")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use axum;
 #[cfg(feature = "admin")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_admin as admin;
 #[cfg(feature = "amqp")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_amqp as amqp;
 #[cfg(feature = "kafka")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_kafka as kafka;
 #[cfg(feature = "mqtt")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_mqtt as mqtt;
 #[cfg(feature = "nats")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_nats as nats;
 #[cfg(feature = "postgres")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_postgres as postgres;
 #[cfg(feature = "redis")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_redis as redis;
 #[cfg(feature = "sqs")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_sqs as sqs;
 #[cfg(feature = "testkit")]
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use einmal_testkit as testkit;
 
-// Short paths of items that are documented in a module, or in their own crate. Programs and guides use them.
-#[doc(hidden)]
-pub use bytes::Bytes;
+// Short paths that the manual or an example imports. The reference lists each with a link to its module.
+#[doc(no_inline)]
+pub use einmal::{jobs, operator, outbox, relay};
+#[doc(no_inline)]
+pub use extract::Form;
+#[cfg(feature = "sled")]
+#[doc(no_inline)]
+pub use store::SledConfig;
+#[doc(no_inline)]
+pub use store::{DedupStore, StoreError};
+#[cfg(feature = "kafka")]
+#[doc(no_inline)]
+pub use types::KafkaTopics;
+#[doc(no_inline)]
+pub use types::{
+    Bytes, CancellationToken, CircuitBreaker, DedupKey, Delivery, Fingerprint, FingerprintPolicy, MessageId,
+    Password, PauseSwitch, Plain, Position, Recovered, Reply, Scope, Settings, Tls,
+};
+
+// Further short paths, which released programs may use. Move one to the list above before the manual imports it.
 #[cfg(any(feature = "sled", feature = "fjall"))]
 #[doc(hidden)]
 pub use einmal::Durability;
+#[cfg(feature = "sled")]
+#[doc(hidden)]
+pub use einmal::SledView;
 #[doc(hidden)]
 pub use einmal::outbox::Producer;
 #[doc(hidden)]
-pub use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch, Rebuild};
+pub use einmal::worker::{Lanes, Rebuild};
 #[doc(hidden)]
 pub use einmal::{
-    Answer, Backoff, Clock, DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, DedupKey, DedupStore,
-    DedupStoreExt, Delivery, Disposition, FailReason, Fingerprint, FingerprintPolicy, Handler, Header,
-    IdSource, Identify, InboxMode, InvalidId, InvalidSetting, Later, MemoryConfig, MessageId,
-    MissingIdPolicy, Mode, ModeSwitch, OnExpired, OnLate, OnUnknown, Origin, Password, PolicyBuilder,
-    Position, Recovered, Reply, RunError, Scope, Settings, Settled, StepDatabase, StepError, StepRow, StepTx,
-    StoreError, StoreErrorKind, Timestamp, Tls, Tombstones, TransactionalStore, Unsettled, jobs, operator,
-    outbox, relay, worker,
+    Answer, Backoff, Clock, DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, DedupStoreExt,
+    Disposition, FailReason, Handler, Header, IdSource, Identify, InboxMode, InvalidId, InvalidSetting,
+    Later, MemoryConfig, MissingIdPolicy, Mode, ModeSwitch, OnExpired, OnLate, OnUnknown, Origin,
+    PolicyBuilder, RunError, Settled, StepDatabase, StepError, StepRow, StepTx, StoreErrorKind, Timestamp,
+    Tombstones, TransactionalStore, Unsettled, worker,
 };
 #[cfg(feature = "fjall")]
 #[doc(hidden)]
 pub use einmal::{FjallConfig, FjallStore, FjallTx, FjallView};
-#[cfg(feature = "sled")]
 #[doc(hidden)]
-pub use einmal::{SledConfig, SledView};
-#[doc(hidden)]
-pub use extract::{Attempt, Form, FromContext, Headers, Prepared};
-#[doc(hidden)]
-pub use tokio_util::sync::CancellationToken;
-#[cfg(feature = "kafka")]
-#[doc(hidden)]
-pub use types::KafkaTopics;
+pub use extract::{Attempt, FromContext, Headers, Prepared};
 #[cfg(feature = "http")]
 #[doc(hidden)]
 pub use types::Listen;
@@ -350,4 +360,4 @@ pub use types::RabbitMqQueue;
 #[doc(hidden)]
 pub use types::SqsQueue;
 #[doc(hidden)]
-pub use types::{CustomSource, HandlerFn, IntoReply, Plain, Source};
+pub use types::{CustomSource, HandlerFn, IntoReply, Source};

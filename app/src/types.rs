@@ -7,10 +7,10 @@
 //! Each of these types also has a short path, such as `einmal_app::Delivery`, which the manual uses.
 
 pub use bytes::Bytes;
-pub use einmal::worker::{Lanes, PauseSwitch};
+pub use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch};
 pub use einmal::{
-    DedupKey, Delivery, FingerprintPolicy, MessageId, Password, Position, Recovered, Reply, Scope, Settings,
-    Tls,
+    DedupKey, Delivery, Fingerprint, FingerprintPolicy, MessageId, Password, Position, Recovered, Reply,
+    Scope, Settings, Tls,
 };
 pub use tokio_util::sync::CancellationToken;
 

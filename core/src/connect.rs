@@ -17,7 +17,6 @@ pub use password::{NoPassword, Password};
 pub use tls::Tls;
 
 /// Trims the whitespace and byte order mark that often surround a value read from a file.
-#[doc(hidden)]
 #[must_use]
 pub fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')

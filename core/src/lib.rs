@@ -325,16 +325,30 @@ pub mod options {
     pub use crate::policy::{Backoff, OnExpired, OnLate, OnUnknown, PolicyBuilder};
 }
 
-// Short paths of items that are documented in a module. The documentation's examples use them.
+// Short paths that the manual or an example imports. The reference lists each with a link to its module.
+#[doc(no_inline)]
+pub use handling::{DeadLetterError, Settled};
+#[doc(no_inline)]
+pub use options::Backoff;
+#[cfg(any(feature = "sled", feature = "fjall"))]
+#[doc(no_inline)]
+pub use store::embedded::Durability;
+#[cfg(feature = "sled")]
+#[doc(no_inline)]
+pub use store::sled::SledView;
+#[doc(no_inline)]
+pub use store::{Capabilities, Purged, Stats, StoreErrorKind};
+
+// Further short paths, which released programs may use. Move one to the list above before the manual imports it.
 #[doc(hidden)]
 pub use claim::{FailReason, Failed, Outcome, StoredResult};
 #[doc(hidden)]
 pub use connect::{Password, Tls};
 #[doc(hidden)]
 pub use handling::{
-    Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, DeadLetterError, DeadLetterReason,
-    ErrorChain, FailedAttempt, InTx, Later, MAX_REASON_LEN, Observed, Recovered, Run, Settled, StepDatabase,
-    StepError, StepRow, StepTx, Unsettled,
+    Answers, BatchHandler, BatchTxHandler, Batched, BatchedInTx, DeadLetterReason, ErrorChain, FailedAttempt,
+    InTx, Later, MAX_REASON_LEN, Observed, Recovered, Run, StepDatabase, StepError, StepRow, StepTx,
+    Unsettled,
 };
 #[doc(hidden)]
 pub use identity::{
@@ -345,19 +359,16 @@ pub use identity::{
 pub use message::format::Undecoded;
 #[doc(hidden)]
 pub use options::{
-    Backoff, Clock, InboxMode, Mode, ModeSwitch, OnExpired, OnLate, OnUnknown, PolicyBuilder, SystemClock,
+    Clock, InboxMode, Mode, ModeSwitch, OnExpired, OnLate, OnUnknown, PolicyBuilder, SystemClock,
 };
 #[cfg(any(feature = "sled", feature = "fjall"))]
 #[doc(hidden)]
-pub use store::embedded::{Durability, Exported, Imported, Incomplete, Reset, StoreFormat, Verified};
+pub use store::embedded::{Exported, Imported, Incomplete, Reset, StoreFormat, Verified};
 #[cfg(feature = "fjall")]
 #[doc(hidden)]
 pub use store::fjall::{FjallConfigBuilder, FjallView};
 #[cfg(feature = "sled")]
 #[doc(hidden)]
-pub use store::sled::{SledConfigBuilder, SledView};
+pub use store::sled::SledConfigBuilder;
 #[doc(hidden)]
-pub use store::{
-    Capabilities, DedupStoreExt, Purged, Stats, StoreErrorKind, memory::MemoryConfig, steps::StepState,
-    transactional::TxAnswer,
-};
+pub use store::{DedupStoreExt, memory::MemoryConfig, steps::StepState, transactional::TxAnswer};

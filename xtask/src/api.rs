@@ -14,8 +14,9 @@ use crate::check::{DOC_ARGS, DOCKER_FEATURE};
 use crate::command::{capture, cargo, run as run_command, without_c_builds};
 use crate::test::ALL_CLIENT_FEATURES;
 
-/// The maximum number of names on a crate's front page, including its modules.
-const FRONT_PAGE_LIMITS: [(&str, usize); 2] = [("einmal", 50), ("einmal_app", 48)];
+/// The maximum number of names on a crate's front page, including its modules and the short paths that the manual
+/// imports.
+const FRONT_PAGE_LIMITS: [(&str, usize); 2] = [("einmal", 59), ("einmal_app", 84)];
 const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --document-hidden-items -Dwarnings";
 
 #[derive(Deserialize)]

@@ -11,6 +11,7 @@
 mod copying;
 mod dashboards;
 mod examples;
+mod imports;
 mod installing;
 mod listings;
 mod settings;
