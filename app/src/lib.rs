@@ -103,6 +103,7 @@
 //! | returns an error, panics or times out | is retried for 18 hours, and then dead-lettered |
 //! | marks its error as [`unavailable`](ResultExt::unavailable) | is retried without counting an attempt |
 //! | marks its error as [`permanent`](ResultExt::permanent) | is dead-lettered immediately |
+//! | passes an HTTP response to [`check_status`] | is dead-lettered, delayed or retried, depending on the status |
 //! | can't be called, because the ID is missing or the JSON does not fit | is dead-lettered immediately |
 //!
 //! The message waits in the store, for delays that grow from one second to ten minutes. In an ordered consumer, later
@@ -213,6 +214,7 @@ pub mod extract;
 mod handler;
 pub mod middleware;
 mod route;
+mod status;
 #[cfg(any(feature = "sqlx", feature = "sqlx-0_9"))]
 pub mod step_table;
 pub mod testing;
@@ -257,6 +259,7 @@ pub use source::own_loop::Processor;
 pub use source::rabbitmq::RabbitMq;
 #[cfg(feature = "sqs")]
 pub use source::sqs::Sqs;
+pub use status::check_status;
 
 /// The store that [`store::inbox`] returns for a pool of sqlx 0.8, or of sqlx 0.9 if only the feature `sqlx-0_9` is on.
 ///

@@ -2,6 +2,7 @@
 //! only through a clock, so that tests can control it.
 
 pub(crate) mod duration;
+pub(crate) mod retry_after;
 
 use std::fmt;
 use std::ops::Range;

@@ -152,6 +152,7 @@ pub mod __private {
     pub use crate::check::hazard::{Confirmations, Hazard, HazardKind};
     pub use crate::clock::duration::parse_duration;
     pub use crate::clock::format_utc;
+    pub use crate::clock::retry_after::parse_retry_after;
     pub use crate::connect::certificate_advice::CertificateAdvice;
     pub use crate::connect::pem::Pem;
     #[cfg(feature = "rustls")]
