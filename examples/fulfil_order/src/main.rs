@@ -30,7 +30,8 @@ use axum::routing::{get, post_service};
 use einmal_app::postgres::reject_bad_data;
 use einmal_app::webhook::{Provider, WebhookReceiver};
 use einmal_app::{
-    Consumer, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, Steps, handler, store,
+    Consumer, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, Steps, check_status, handler,
+    store,
 };
 use reqwest::redirect::Policy;
 use serde::{Deserialize, Serialize};
@@ -116,14 +117,8 @@ async fn send_mail(Json(mail): Json<Mail>, State(api): State<MailApi>, steps: St
 async fn post_mail(api: MailApi, mail: &Mail, key: &str) -> Result<(), Failure> {
     let request = api.client.post(api.url).bearer_auth(api.token).header("Idempotency-Key", key);
     let response = request.json(mail).send().await.map_err(reqwest::Error::without_url)?;
-    let status = response.status();
-    let reason = format!("the mail API responded with {status}");
-    match status.as_u16() {
-        200..=299 => Ok(()),
-        // Dead-letter only a mail that is itself invalid. A 401, 409 or 429 can succeed later.
-        400 | 422 => Err(Failure::reject(reason)),
-        _ => Err(Failure::retry(reason)),
-    }
+    // This dead-letters only a mail that is itself invalid, and retries the others.
+    check_status(response.status(), response.headers())
 }
 
 fn var(name: &str) -> Result<String> {

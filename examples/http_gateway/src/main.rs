@@ -87,6 +87,7 @@ impl Destination for Uplink {
         let response = request.body(message.payload().cloned().unwrap_or_default()).send().await;
         let response =
             response.map_err(|error| Undelivered::down(anyhow::Error::new(error.without_url())))?;
+        // `check_status` is for handlers. A destination returns `Undelivered`.
         match response.status().as_u16() {
             200..=299 => Ok(()),
             // The reading is at fault, so it is dead-lettered, and its sensor continues. These dead letters take space

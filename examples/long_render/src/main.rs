@@ -56,7 +56,8 @@ struct Storage {
     token: String,
 }
 
-// An outage is `unavailable`, so that it does not use up the three attempts. The URL can contain a secret.
+// An outage is `unavailable`, so that it does not use up the three attempts. That includes a 403, 500 or 502, which
+// `check_status` would count. The URL can contain a secret.
 fn unavailable(error: reqwest::Error) -> Failure {
     Failure::unavailable(error.without_url())
 }

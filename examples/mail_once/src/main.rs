@@ -63,6 +63,7 @@ struct Mailer {
 
 impl Mailer {
     /// Calls `allow_retry` only if no mail was sent. Check these statuses against your provider's documentation.
+    /// `check_status` does not fit, because this call is not safe to repeat.
     async fn send(&self, to: &str, step: Step) -> Result<(), Failure> {
         let mail = serde_json::json!({ "to": to, "template": "welcome" });
         let request = self.client.post(self.url.clone()).bearer_auth(&self.token).json(&mail);
@@ -125,7 +126,7 @@ async fn main() -> anyhow::Result<()> {
         .max_open(Duration::from_secs(24 * 3600));
 
     let users = Kafka::from_env()?
-        .topic(variable("USERS_TOPIC")?)
+        .subscribe(variable("USERS_TOPIC")?, &variable("KAFKA_GROUP_ID")?)
         .format(OnlySignUps)
         // The ID names the user, so a second sign-up event is a duplicate for eight days, whatever else it contains.
         .id_from_fields(["/type", "/user_id"])

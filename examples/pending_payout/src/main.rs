@@ -36,7 +36,7 @@ use einmal_app::extract::Prepared;
 use einmal_app::postgres::reject_bad_data;
 use einmal_app::{
     Consumer, Context, DurableRetries, Failure, Job, Jobs, Json, Kafka, Policy, ResultExt, Sender, Service,
-    State, handler, store,
+    State, check_status, handler, store,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -108,8 +108,10 @@ async fn debit(
 async fn call<T: DeserializeOwned>(app: &App, request: reqwest::RequestBuilder) -> Result<T, Failure> {
     // The URL can contain a secret, and an error goes into logs and dead letters.
     let response = request.bearer_auth(&app.token).send().await.map_err(reqwest::Error::without_url)?;
-    if !response.status().is_success() {
-        return Err(Failure::retry(format!("the bank responded with {}", response.status())));
+    match response.status().as_u16() {
+        // `check_status` would dead-letter these, but a bad release causes them for all payouts.
+        code @ (400 | 413 | 422) => return Err(Failure::retry(format!("the bank responded with {code}"))),
+        _ => check_status(response.status(), response.headers())?,
     }
     Ok(response.json().await.map_err(reqwest::Error::without_url)?)
 }
@@ -178,7 +180,8 @@ async fn main() -> anyhow::Result<()> {
     let store = store::inbox(pool).await?;
     // Keep this name: the waiting jobs belong to it.
     let transfers = Jobs::builder(store.clone(), "transfers").build()?;
-    let payouts = Kafka::from_env()?.topic(variable("PAYOUTS_TOPIC")?).id_at("/id").order_by_key();
+    let (topic, group) = (variable("PAYOUTS_TOPIC")?, variable("KAFKA_GROUP_ID")?);
+    let payouts = Kafka::from_env()?.subscribe(topic, &group).id_at("/id").order_by_key();
     // The keys only let payouts run concurrently, so a refused one must not hold the later ones of its account.
     let payouts = payouts.durable_retries(DurableRetries::default().dead_letter_holds_key(false));
     let on_payout =

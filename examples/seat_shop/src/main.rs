@@ -134,7 +134,7 @@ async fn main() -> anyhow::Result<()> {
         .layer(map_request_with_state(pool, authenticate))
         .scope(|request| request.extensions.get().map(|Customer(name)| name.clone()));
     let payments = Kafka::from_env()?
-        .topic(var("PAYMENTS_TOPIC")?)
+        .subscribe(var("PAYMENTS_TOPIC")?, &var("KAFKA_GROUP_ID")?)
         .scope("payments")
         .id_at("/id")
         .order_by_field("/reservation");

@@ -77,7 +77,7 @@ async fn main() -> anyhow::Result<()> {
     let kafka = Kafka::from_env()?;
     let low_stock = variable("LOW_STOCK_TOPIC")?;
     let changes = kafka
-        .topic(variable("CHANGES_TOPIC")?)
+        .subscribe(variable("CHANGES_TOPIC")?, &variable("KAFKA_GROUP_ID")?)
         // A resend with other bytes is dead-lettered as a conflict. If it has a new timestamp, set `fingerprint`.
         .id_from_fields(["/sku", "/version"])
         // The items of one partition run concurrently, so a locked row delays only its own item.

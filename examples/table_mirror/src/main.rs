@@ -93,6 +93,9 @@ struct Response {
 }
 
 /// Applies to a record and to a whole call. Check these statuses against your API's documentation.
+///
+/// Unlike `check_status`, this treats a 500 as an outage, because a consumer without durable retries has few attempts.
+/// It also snoozes for a 429 without `Retry-After`, which keeps the batch together.
 fn failure(status: u16) -> Failure {
     let reason = format!("the API responded with {status}");
     match status {
@@ -173,7 +176,7 @@ async fn main() -> anyhow::Result<()> {
     };
 
     let changes = Kafka::from_env()?
-        .topic(variable("CHANGES_TOPIC")?)
+        .subscribe(variable("CHANGES_TOPIC")?, &variable("KAFKA_GROUP_ID")?)
         .format(Debezium)
         .policy(Policy::builder().batch(100, Duration::from_millis(100)).build()?)
         .durable_retries(None)

@@ -96,6 +96,7 @@ async fn charge(app: &App, order: &Order, step: &Step) -> Result<Option<Charge>,
     let response = request.header("idempotency-key", step.key()).json(&body).send().await;
     // The URL can contain a secret, and an error goes into the log.
     let response = response.map_err(reqwest::Error::without_url)?;
+    // `check_status` does not fit, because a route must tell its client whether the card was declined or refused.
     match response.status().as_u16() {
         200..=299 => Ok(Some(response.json().await.map_err(reqwest::Error::without_url)?)),
         402 => Ok(None),
