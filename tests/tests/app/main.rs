@@ -15,6 +15,7 @@ mod environment;
 mod follow_logs;
 mod http_nested;
 mod http_on_redis;
+mod job_patterns;
 mod key_fairness;
 mod mistakes;
 mod operating;

@@ -15,6 +15,8 @@ fn guides_show_the_tested_code() {
     let handler = &example[example.find("#[derive").unwrap()..example.find("\n#[tokio::main]").unwrap()];
     for (guide, listing) in [
         ("batches", code("tests/tests/app/key_fairness/sorted_locks.rs")),
+        ("jobs", code("tests/tests/app/job_patterns/parts.rs")),
+        ("jobs", code("tests/tests/app/job_patterns/chain.rs")),
         ("testing", code("tests/clients/tests/clients/inbox/outage_test.rs")),
         ("other-clients", code("tests/clients/tests/clients/inbox/tx_pool.rs")),
         ("other-clients", code("examples/tests/own_delivery/listing.rs")),
