@@ -65,14 +65,10 @@ async fn defaults_on_the_page_of_questions_match_the_code() {
     let worker = worker_in_service().await.get("chosen");
     let expected = [
         vec![time(policy.time_limit()), worker.get("choices").time("drain"), kafka_config().time("drain")],
-        vec![time(RETRY_DEADLINE)],
-        vec![time(policy.max_age())],
-        vec![time(policy.rules().retention)],
-        vec![time(policy.key_lifetime())],
+        vec![time(RETRY_DEADLINE), time(policy.max_age())],
         vec![],
         vec![kafka_config().text("auto.offset.reset")],
         vec![worker.text("rate").to_lowercase()],
-        vec![],
     ];
     assert_eq!(crate::your_job::defaults(), expected);
 }

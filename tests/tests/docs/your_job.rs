@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use einmal_app::api::Api;
 use einmal_app::{Context, Kafka, Policy, RateLimit};
 
 use crate::{read, root};
@@ -10,20 +9,15 @@ use crate::{read, root};
 /// Has every line of the page that is only code.
 #[expect(dead_code, reason = "it only has to compile")]
 #[rustfmt::skip]
-fn lines(kafka: &Kafka, api: Api, context: &Context, launch_micros: u64) -> anyhow::Result<()> {
+fn lines(kafka: &Kafka, context: &Context, launch_micros: u64) -> anyhow::Result<()> {
     let policy = Policy::builder();
     let policy = policy.time_limit(Duration::from_mins(20));
-    let policy = policy.max_age(Duration::from_hours(72));
     let policy = policy.max_age(Duration::from_hours(30 * 24));
-    let policy = policy.retention(Duration::from_hours(30 * 24));
-    let policy = policy.key_lifetime(Duration::from_hours(47));
     let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?);
     let consumer = consumer.order_by_key();
     let consumer = consumer.rate_limit(RateLimit::per_second(10));
-    let api = api.configure(|layer| layer.retention(Duration::from_hours(30 * 24)));
     let is_old = context.delivery().sent_at().is_some_and(|at| at.as_micros() < launch_micros);
-    let [orders, refunds] = [kafka.subscribe("orders", "audit-orders"), kafka.subscribe("refunds", "audit-refunds")];
-    drop((consumer, api, is_old, orders, refunds));
+    drop((consumer, is_old));
     Ok(())
 }
 
