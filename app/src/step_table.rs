@@ -2,6 +2,25 @@
 //!
 //! Call [`create`] when your program starts, or copy [`SQLITE`], [`MYSQL`] or [`POSTGRES`] into a migration. Steps need
 //! the privileges `SELECT`, `INSERT`, `UPDATE` and `DELETE` on the table.
+//!
+//! # Failures
+//!
+//! If a step's function commits, or ignores an error that ends the transaction, the step fails, and the message is parked
+//! if writes may remain. On SQLite, Einmal can't detect the remaining writes if the function ignores an `OR ROLLBACK`
+//! error, writes again, and then fails.
+//!
+//! If a worker freezes, MySQL and PostgreSQL end its transaction after the handler's time limit, but SQLite stays locked.
+//!
+//! # Stored rows
+//!
+//! Later steps purge the rows that are a day older than the retention. `einmal erase` does not reach the rows.
+//!
+//! | situation | what happens |
+//! |---|---|
+//! | You redrive a message after its row was purged | A finished step is skipped, a failed step runs, and an interrupted step parks the message. This needs the steps in Einmal's own store. |
+//! | You `forget` a message, or `force` a completed one | The step writes once more. |
+//! | You run `einmal expire` | The rows remain, and still prevent a second write. |
+//! | The store's clock was days ahead for over ten minutes | The table records up to which date it was purged, and that date is now in the future. Until then, an interrupted step parks its message, because its row may have been purged. To end that earlier, delete the row whose ID is all zeros. |
 
 mod dialect;
 mod errors;

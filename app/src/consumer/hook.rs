@@ -15,7 +15,12 @@ impl<K: Source> Consumer<K> {
     ///
     /// The job is stored before the dead letter is published, and no limit refuses it. Malformed and expired messages
     /// make a job too. A conflict or a late message makes none, because its ID may belong to a completed message,
-    /// and neither does an operator's action.
+    /// and neither does an operator's action, a backup, an imported dead letter or an old message that a rebuild reads.
+    /// Nor does a message that RabbitMQ's client can't parse, or whose entry in the store can't be read. Malformed
+    /// messages without an offset share one job if they have the same key and payload.
+    ///
+    /// The queue's consumer can have a hook of its own, but the service refuses hooks that form a cycle. On MQTT,
+    /// `max_dead_letters` also limits the dead letters of the hook's queue.
     ///
     /// The handler may undo finished steps, which a redrive would skip. A redrive therefore leaves such a dead letter
     /// out, unless it [includes](einmal::operator::RedriveOptions::include_hooked) it.
