@@ -177,23 +177,21 @@ impl fmt::Debug for Reply {
 ///
 /// Any error converts into a `Failure` that is retried, so `?` works. For that reason, `Failure` does not implement
 /// `Error` itself. Its text and [all its causes](ErrorChain) go into logs and dead letters, so keep payloads and
-/// secrets out of your errors.
+/// secrets out of your errors. For the response to an HTTP call, `einmal_app::check_status` chooses the failure.
 ///
 /// # Examples
 ///
 /// ```
 /// use einmal::Failure;
 ///
-/// fn check_response(status: u16) -> Result<(), Failure> {
-///     match status {
-///         200..=299 => Ok(()),
-///         // Dead-letter the message without a retry.
-///         422 => Err(Failure::reject("the order is invalid")),
-///         // Wait for the dependency. This does not count as an attempt.
-///         503 => Err(Failure::unavailable("the warehouse is unavailable")),
-///         // Retry with backoff, as `?` does.
-///         _ => Err(Failure::retry(format!("unexpected status {status}"))),
-///     }
+/// fn export(name: &str, amount: &str) -> Result<(), Failure> {
+///     // Dead-letter the message without a retry.
+///     let cents: u64 = amount.parse().map_err(|_| Failure::reject("the amount is invalid"))?;
+///     // Wait for the dependency. This does not count as an attempt.
+///     std::fs::metadata("/mnt/share").map_err(Failure::unavailable)?;
+///     // Retry with backoff.
+///     std::fs::write(format!("/mnt/share/{name}"), cents.to_string())?;
+///     Ok(())
 /// }
 /// ```
 #[derive(Debug)]
@@ -232,14 +230,18 @@ impl Failure {
         caught(|| ErrorChain::new(source))
     }
 
-    /// Retries the message after the policy's backoff. This counts as an attempt, and the message is dead-lettered
-    /// after the last one. If `source` comes from a [step](StepError), the failure of that step applies instead.
+    /// Retries the message after the policy's backoff, and counts an attempt. The message is dead-lettered at the
+    /// policy's [deadline](crate::PolicyBuilder::max_age), or after its [last attempt](crate::PolicyBuilder::max_attempts).
+    /// If `source` comes from a [step](StepError), the failure of that step applies instead.
     pub fn retry(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         StepError::restore(source.into())
     }
 
-    /// Retries the message after `delay`, and counts an attempt. The delay is capped at 5 minutes or the maximum
-    /// backoff, whichever is longer.
+    /// Retries the message after `delay`, and counts an attempt. Neither a restart nor the
+    /// [deadline](crate::PolicyBuilder::max_age) ends that delay early.
+    ///
+    /// The delay is capped at 5 minutes or the maximum backoff, whichever is longer. With
+    /// [durable retries](crate::worker::DurableRetries), it can also be as long as the deadline.
     #[must_use]
     pub const fn retry_after(delay: Duration) -> Self {
         Self::from_kind(FailureKind::Retry(Some(delay)))
@@ -247,15 +249,18 @@ impl Failure {
 
     /// Retries the message without counting an attempt, because something that the handler depends on is unavailable.
     ///
-    /// The delay between tries grows from 1 s to 30 s, and the worker's health is degraded meanwhile. A
-    /// [circuit breaker](crate::worker::CircuitBreaker) is not opened by this failure. If the message is older than
-    /// the policy's [`max_age`](crate::PolicyBuilder::max_age), it is dead-lettered with `source` as its last error.
+    /// A message that waits in the store has the delays of [durable retries](crate::worker::DurableRetries). Otherwise
+    /// the delay grows from 1 s to 30 s. The worker's health is degraded meanwhile, and a
+    /// [circuit breaker](crate::worker::CircuitBreaker) is not opened. At the policy's
+    /// [deadline](crate::PolicyBuilder::max_age), the message is dead-lettered with `source` as its last error.
+    ///
+    /// In a [step](Steps::run), this also declares that the call had no effect, so don't use it for a timeout.
     pub fn unavailable(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { kind: FailureKind::Unavailable, source: Some(source.into()) }
     }
 
     /// Runs the message or job again after `delay`, without counting an attempt or reporting a failure. Use it for
-    /// work that can't be done yet. In an ordered lane, the messages behind it wait too.
+    /// work that can't be done yet. In an ordered consumer, the later messages of its key or lane wait too.
     ///
     /// The delay is at least 50 ms, and at most half the retention. It ends early when the message reaches the
     /// policy's [`max_age`](crate::PolicyBuilder::max_age). A message that snoozes again after that is dead-lettered.

@@ -179,7 +179,7 @@ impl Policy {
         self.values.time_limit
     }
 
-    /// Returns the backoff between attempts.
+    /// Returns the backoff between attempts. Durable retries use it only if it was set explicitly.
     #[must_use]
     pub const fn backoff(&self) -> Backoff {
         self.values.backoff
@@ -315,15 +315,16 @@ impl PolicyBuilder {
 
     /// Sets the [`Backoff`] between attempts. Its delays can be up to 24 h. The default grows from 1 s to 5 min.
     ///
-    /// With durable retries, it grows to 10 min, or further while many keys wait.
+    /// With durable retries, the default grows to 10 min, or up to an hour while many keys wait. A backoff that you set
+    /// replaces that for errors, but not for an [unavailable](crate::Failure::unavailable) dependency.
     pub const fn backoff(mut self, backoff: Backoff) -> Self {
         self.0.backoff = Some(backoff);
         self
     }
 
-    /// Sets how long a duplicate waits for the message that is running, up to 5 min. The default is 5 s. After that,
-    /// the duplicate is requeued at its broker. If the broker can't requeue it, a timeout is counted and it keeps
-    /// waiting.
+    /// Sets how long a duplicate waits for the message that is running in another process, up to 5 min. The default is
+    /// 5 s. After that, the duplicate is requeued at its broker. If the broker can't requeue it, a timeout is counted
+    /// and it keeps waiting.
     pub const fn max_wait(mut self, max_wait: Duration) -> Self {
         self.0.max_wait = Some(max_wait);
         self
@@ -334,12 +335,18 @@ impl PolicyBuilder {
     /// only after five tries, unless [`max_attempts`](Self::max_attempts) is lower. So do the outages of a message that
     /// waits in the store.
     ///
-    /// The age counts from the message's first attempt, and survives restarts. Without durable retries, a
-    /// job's age counts from the time at which it became due. Errors end at the deadline only where a worker schedules the retries, and not where a sender
-    /// or your own code does. In [`Observe` and `Off`](crate::Mode), nothing is dead-lettered.
+    /// The age counts from the message's first attempt, and survives restarts. Without durable retries, a job's age
+    /// counts from the time at which it became due. Errors end at the deadline only where a worker schedules the
+    /// retries, and not where a sender or your own code does. In [`Observe` and `Off`](crate::Mode), nothing is
+    /// dead-lettered.
     ///
-    /// By default, durable retries end after 18 hours, including the time behind earlier messages of the key, and
-    /// snoozes after 24 hours. On sled and fjall, durable retries then outlast an unavailable dependency.
+    /// If you set no deadline, these defaults apply:
+    ///
+    /// - With durable retries, errors end after 18 hours. That includes the time behind earlier messages of the key,
+    ///   unless a dead letter can hold that key. Without durable retries, only `max_attempts` ends them.
+    /// - Outages end after 18 hours for a message that waits in the store, and otherwise after 24 hours. With durable
+    ///   retries on sled and fjall, they never end.
+    /// - Snoozes end after 24 hours.
     #[doc(alias("deadline", "period"))]
     pub const fn max_age(mut self, max_age: Duration) -> Self {
         self.0.max_age = Some(max_age);

@@ -130,13 +130,16 @@ impl Job {
         self
     }
 
-    /// Delays the job by `delay`, which can be up to ten years.
+    /// Delays the job by `delay`, which can be up to ten years, and starts when the job is stored.
     pub const fn after(mut self, delay: Duration) -> Self {
         self.start = Start::After(delay);
         self
     }
 
-    /// Delays the job until `time` on this machine's clock. A time in the past means now.
+    /// Delays the job until `time` on the local clock, which can be up to ten years ahead. A time in the past means now.
+    ///
+    /// [`Jobs::message`](super::Jobs::message) turns the time into a delay, so such a job is later by the time that
+    /// passes until it is stored.
     pub const fn not_before(mut self, time: SystemTime) -> Self {
         self.start = Start::At(time);
         self
