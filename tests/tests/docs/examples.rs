@@ -117,14 +117,16 @@ fn each_example_is_a_short_program_with_a_command_in_the_index() {
 fn readme_and_manual_lead_to_each_recipe() {
     let recipes: Vec<_> = examples().into_iter().filter(|example| is_recipe(&example.folder)).collect();
     assert!(recipes.len() >= 10);
-    for page in ["README.md", "docs/README.md"] {
+    let [readme, index] = ["README.md", "docs/README.md"].map(|page| {
         let text = read(&root().join(page));
-        let table =
+        let section =
             text.split("\n## ").find(|section| section.starts_with("What do you want to do?")).unwrap();
-        assert!(table.contains("your-job.md)"), "{page} does not lead to the page of questions");
-        for Example { folder, .. } in &recipes {
-            assert!(table.contains(&format!("examples/{folder}/src/main.rs)")), "{page} lacks {folder}");
-        }
+        assert!(section.contains("your-job.md)"), "{page} does not lead to the page of questions");
+        section.to_owned()
+    });
+    assert!(readme.contains("(docs/README.md#what-do-you-want-to-do)"), "README.md does not link the table");
+    for Example { folder, .. } in &recipes {
+        assert!(index.contains(&format!("examples/{folder}/src/main.rs)")), "docs/README.md lacks {folder}");
     }
 }
 
