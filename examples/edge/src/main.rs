@@ -21,7 +21,7 @@ mod gateway;
 mod lines;
 mod run;
 mod settings;
-#[expect(unreachable_pub, reason = "`einmal-examples` exports the same file")]
+#[expect(unreachable_pub, reason = "`worker_common` exports the same file")]
 mod signals;
 mod totals;
 
