@@ -29,7 +29,7 @@ use crate::store::system_tables::{archive_queue, is_internal};
 /// The data that [`Operator::erase`] removes: whatever has any of these texts or record keys. `Debug` omits them.
 ///
 /// Texts are also found in UTF-16, Latin-1 and Base64, and with the escapes of JSON, URLs and XML, and HTML's names for
-/// characters. An accented letter does not match its decomposed form. A text of only letters matches the
+/// letters and common signs. An accented letter does not match its decomposed form. A text of only letters matches the
 /// caller in a scope such as `http:ada`, but not the name of a consumer or topic. A hyphen or underscore joins words,
 /// so `Jörg Müller` does not match `Hans-Jörg Müller`. Pass the longer word to erase it.
 ///

@@ -256,8 +256,13 @@ fn backslash_escape(text: &str) -> Option<(char, &str)> {
 /// The same, for the text after an ampersand.
 fn entity(text: &str) -> Option<(char, &str)> {
     let (name, rest) = split_near(text, b';')?;
-    // An unknown entity is returned unchanged, and so is not a single character.
-    let c: char = html_escape::decode_html_entities(&format!("&{name};")).parse().ok()?;
+    // The library refuses the numbers of control characters, which separate the fields of an escaped binary message.
+    let c = match (name.strip_prefix("#x").or_else(|| name.strip_prefix("#X")), name.strip_prefix('#')) {
+        (Some(hex_digits), _) => code_point(hex_digits)?,
+        (None, Some(digits)) => char::from_u32(digits.parse().ok()?)?,
+        // An unknown name is returned unchanged, and so is not a single character.
+        (None, None) => html_escape::decode_html_entities(&format!("&{name};")).parse().ok()?,
+    };
     Some((c, rest))
 }
 
@@ -275,6 +280,7 @@ mod tests {
             ("Łukasz Dvořák", "&Lstrok;ukasz Dvo&rcaron;&aacute;k"),
             ("Jörg", "J&amp;ouml;rg"),
             ("R&D; Jörg", "R&D; J&ouml;rg"),
+            ("Anna", "x&#4;Anna&#x12;x"),
             ("A&B&C", "A&B&amp;C"),
         ] {
             assert_eq!(Needle::new(text).find(html.as_bytes()), Found::Whole, "{html}");
