@@ -339,7 +339,10 @@ async fn job_is_removed_in_the_statement_of_its_outcome<P: Pool>() {
     let jobs = Jobs::builder(inbox.clone(), "jobs").build().unwrap();
     jobs.enqueue_all(["a", "b", "c"].map(|id| Job::new(id, ""))).await.unwrap();
     run_until_empty(&inbox, jobs.worker().build_in_tx(inbox.clone(), ledger.clone()).unwrap()).await;
-    assert_eq!(ledger.commits().await, ["a", "b", "c"]);
+    // Jobs without an ordering key run concurrently.
+    let mut commits = ledger.commits().await;
+    commits.sort();
+    assert_eq!(commits, ["a", "b", "c"]);
 
     let sent = String::from_utf8_lossy(&sent.lock().unwrap()).into_owned();
     // A zero byte ends the text of each statement, and sqlx sends a prepared statement's text once.
