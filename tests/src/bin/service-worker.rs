@@ -87,7 +87,7 @@ async fn serve<S: DedupStore + Clone>(args: &Args, store: S, record: impl IntoHa
             let broker = RabbitMq::from_env()?;
             let payments = broker
                 .subscribe(&args.payments, &args.payments)
-                .declare_as(Queues::quorum().single_active_consumer())
+                .declare_as(Queues::quorum())
                 .id_at("/id")
                 .order_by_header(ACCOUNT_HEADER);
             service.consume(payments, record).destination("receipts", broker.destination(&args.receipts)?)

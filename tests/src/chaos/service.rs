@@ -55,7 +55,7 @@ const STALL_BACKLOG: usize = 1_000;
 pub enum BrokerKind {
     /// Kafka.
     Kafka,
-    /// RabbitMQ 4.2, with a quorum queue that has a single active consumer.
+    /// RabbitMQ 4.2, with a quorum queue.
     Amqp,
 }
 

@@ -52,7 +52,7 @@ impl Rig {
         let Some(store) = Store::start(settings.store).await? else { return Ok(None) };
         let mut rig =
             Self { replicas: Vec::new(), broker, store, is_database_down: false, receipts: Vec::new() };
-        // The replicas start one after the other, so that the first is RabbitMQ's active consumer.
+        // The replicas start one after the other, so that the first is the reader of RabbitMQ's queue.
         for index in 0..settings.store.replicas() {
             let replica =
                 Replica::new(format!("replica-{index}"), settings, &*rig.broker, &rig.store, logs).await?;
