@@ -108,7 +108,7 @@ impl ConsumerState {
         loop {
             let outage = self.store_outage().await;
             paused_since = self.is_worker_paused().then(|| paused_since.unwrap_or_else(Instant::now));
-            let reader = lease.and_then(ReaderLease::reader);
+            let reader = self.reader(lease);
             let is_due = outage.is_none() && subscription.tag().is_none() && paused_since.is_none();
             let may_subscribe = match (&reader, is_due) {
                 (Some(reader), true) => {

@@ -1,14 +1,19 @@
 //! Lets one replica of an ordered consumer read a queue that has no single active consumer.
 //!
 //! Each channel asks for the [lease](ReaderLease), and releases it when it ends. The new reader subscribes when the queue
-//! has no consumer left, because only then does the broker have the old reader's messages back.
+//! has no consumer left, because only then does the broker have the old reader's messages back. A worker on a local store
+//! has no lease, but waits too, because the broker may not have noticed yet that its previous connection is gone.
 //!
 //! Invariant: Two replicas never hold messages of the queue at the same time, unless one outlasts three heartbeats.
 //! Tested by `random_faults_keep_the_order_of_three_replicas`.
+//!
+//! Invariant: On a local store, a new connection does not overtake the messages that an old one holds.
+//! Tested by `new_connection_waits_for_the_messages_of_the_old_one`.
 
 use std::time::Duration;
 
 use einmal::__private::{Reader, ReaderLease};
+use einmal::worker::Worker;
 use lapin::Connection;
 use tokio::time::Instant;
 
@@ -83,12 +88,24 @@ pub(crate) fn queue_identity(config: &AmqpConfig) -> String {
 }
 
 impl ConsumerState {
-    /// Returns the lease that a channel needs before it subscribes, if any. A queue that may be auto-delete has none,
-    /// because it would be deleted between two readers.
+    /// Returns the worker, unless the queue is one on which it can't wait for another reader. With a single active consumer
+    /// the broker does that, and a queue that may be auto-delete would be deleted between two readers.
+    fn worker_that_takes_over(&self) -> Option<&Worker> {
+        let can_take_over = self.single_active() != Some(true) && self.outlasts_consumers();
+        self.worker.as_deref().filter(|_| can_take_over)
+    }
+
+    /// Returns which replica may read, or `None` if the store has yet to say.
+    pub(crate) fn reader(&self, lease: Option<&ReaderLease>) -> Option<Reader> {
+        match lease {
+            Some(lease) => lease.reader(),
+            None => Some(self.worker_that_takes_over().map_or(Reader::Any, Reader::without_lease)),
+        }
+    }
+
+    /// Returns the lease that a channel needs before it subscribes, if any.
     pub(crate) fn reader_lease(&self) -> Option<ReaderLease> {
-        let is_needed = self.single_active() != Some(true) && self.outlasts_consumers();
-        let source = queue_identity(&self.config);
-        let lease = ReaderLease::new(self.worker.as_ref().filter(|_| is_needed)?, &source)?;
+        let lease = ReaderLease::new(self.worker_that_takes_over()?, &queue_identity(&self.config))?;
         Some(lease.yielding_to_pause(self.subscription_rule() == SubscriptionRule::MayCancel))
     }
 

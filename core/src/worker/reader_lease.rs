@@ -58,6 +58,19 @@ impl std::fmt::Debug for ReaderLease {
     }
 }
 
+fn is_ordered(flow: &Flow) -> bool {
+    flow.retries.keeps_key_order || flow.retries.is_strict
+}
+
+impl Reader {
+    /// Returns which replica reads if there is no lease. An ordered worker then has to assume that it is the only one.
+    #[must_use]
+    pub fn without_lease(worker: &Worker) -> Self {
+        let flow = worker.flow();
+        if is_ordered(flow) && flow.mode.get().is_enforced() { Self::This } else { Self::Any }
+    }
+}
+
 impl ReaderLease {
     /// Returns `None` if any number of replicas may read, or if the store can't arrange that only one does. `source`
     /// identifies the queue and its broker.
@@ -66,8 +79,7 @@ impl ReaderLease {
         let flow = Arc::clone(worker.flow());
         let lease = flow.policy.rules().lease.clamp(MIN_LEASE, MAX_LEASE);
         let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), lease / 2);
-        let is_ordered = flow.retries.keeps_key_order || flow.retries.is_strict;
-        (is_ordered && store.capabilities().shared && store.queue().is_some()).then(|| Self {
+        (is_ordered(&flow) && store.capabilities().shared && store.queue().is_some()).then(|| Self {
             queue: reader_queue(&flow.identifier.scope, source),
             holder: LeaseHolder::new(store.clone()),
             reader: watch::Sender::default(),

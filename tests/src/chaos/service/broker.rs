@@ -21,8 +21,9 @@ pub(super) trait Broker {
     /// Starts the proxy for one replica.
     async fn link(&self) -> Result<Proxy>;
 
-    /// Returns the environment variable that makes a replica connect through `link`.
-    fn variable(&self, link: &Proxy) -> (&'static str, String);
+    /// Returns the environment variable that makes a replica connect through `link`. `others` are the ports of the other
+    /// replicas' links.
+    fn variable(&self, link: &Proxy, others: &[u16]) -> (&'static str, String);
 
     /// Publishes the payments in this order, and waits until the broker has confirmed them.
     async fn publish(&self, payments: &[Payment]) -> Result<()>;

@@ -65,7 +65,7 @@ impl Broker for Kafka {
         Ok(Proxy::start_with_hook(advertised.to_string(), new_hook).await?)
     }
 
-    fn variable(&self, link: &Proxy) -> (&'static str, String) {
+    fn variable(&self, link: &Proxy, _others: &[u16]) -> (&'static str, String) {
         ("KAFKA_BROKERS", link.address().to_string())
     }
 

@@ -61,8 +61,11 @@ impl Broker for RabbitMq {
         Ok(Proxy::start(self.broker.proxy.address().to_string()).await?)
     }
 
-    fn variable(&self, link: &Proxy) -> (&'static str, String) {
-        ("AMQP_URL", Service::RabbitMq.address_at("127.0.0.1", link.address().port()))
+    /// Replicas share their reader's lease only if they name the same nodes, so each link counts as a node of a cluster.
+    fn variable(&self, link: &Proxy, others: &[u16]) -> (&'static str, String) {
+        let ports = std::iter::once(link.address().port()).chain(others.iter().copied());
+        let nodes = Vec::from_iter(ports.map(|port| Service::RabbitMq.address_at("127.0.0.1", port)));
+        ("AMQP_URL", nodes.join(","))
     }
 
     async fn publish(&self, payments: &[Payment]) -> Result<()> {

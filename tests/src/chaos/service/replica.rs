@@ -70,10 +70,11 @@ impl Replica {
         name: String,
         settings: &Settings,
         broker: &dyn Broker,
+        broker_link: Proxy,
+        other_ports: &[u16],
         store: &Store,
         logs: &Path,
     ) -> Result<Self> {
-        let broker_link = broker.link().await?;
         let database_link = store.link().await?;
         let ops = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
         let log_path = logs.join(format!("{name}.log"));
@@ -81,7 +82,7 @@ impl Replica {
 
         let mut command = Command::new(&settings.worker);
         // An inherited variable could change a default, or name another broker.
-        command.env_clear().envs([broker.variable(&broker_link)]);
+        command.env_clear().envs([broker.variable(&broker_link, other_ports)]);
         command.arg(argument(settings.broker)?).args(broker.names());
         command.arg(argument(settings.store)?).arg(store.address(database_link.as_ref()));
         command.arg(ops.to_string()).stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log.try_clone()?);

@@ -52,10 +52,16 @@ impl Rig {
         let Some(store) = Store::start(settings.store).await? else { return Ok(None) };
         let mut rig =
             Self { replicas: Vec::new(), broker, store, is_database_down: false, receipts: Vec::new() };
+        let mut links = Vec::new();
+        for _ in 0..settings.store.replicas() {
+            links.push(rig.broker.link().await?);
+        }
+        let ports = Vec::from_iter(links.iter().map(|link| link.address().port()));
         // The replicas start one after the other, so that the first is the reader of RabbitMQ's queue.
-        for index in 0..settings.store.replicas() {
-            let replica =
-                Replica::new(format!("replica-{index}"), settings, &*rig.broker, &rig.store, logs).await?;
+        for (index, link) in links.into_iter().enumerate() {
+            let others = Vec::from_iter(ports.iter().copied().filter(|port| *port != link.address().port()));
+            let name = format!("replica-{index}");
+            let replica = Replica::new(name, settings, &*rig.broker, link, &others, &rig.store, logs).await?;
             rig.replicas.push(replica);
             let issues = rig.wait_for_health(WAIT_TIMEOUT).await?;
             ensure!(issues.is_empty(), "the replicas did not become healthy: {issues:?}");

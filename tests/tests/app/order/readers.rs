@@ -160,6 +160,26 @@ async fn new_messages_wait_for_those_of_a_killed_worker() {
     ledger.assert_in_order(6, 1);
 }
 
+/// The first worker stands for a connection that has failed without the broker's knowledge. No store is shared.
+#[tokio::test]
+async fn new_connection_waits_for_the_messages_of_the_old_one() {
+    let Some(broker) = Broker::start(Kind::RabbitMq, 1).await else { return };
+    let ledger = Ledger::with([(0, Fault::Hangs)]);
+    let setup = Setup { silence: Some(LONG_SILENCE), ..Setup::default() };
+    broker.publish(0..3, 1).await;
+    let old = Replica::start(None, broker.service(&ledger, setup)).await;
+    ledger.until_runs(0, 1).await;
+    let new = Replica::start(None, broker.service(&ledger, setup)).await;
+    new.until_logged(&["waiting until the queue's previous consumer has gone"]).await;
+    broker.publish(3..9, 1).await;
+
+    old.kill().await;
+    ledger.repair();
+    ledger.until_done(9).await;
+    new.stop().await;
+    ledger.assert_in_order(9, 1);
+}
+
 #[tokio::test]
 async fn standby_does_not_read_beside_the_reader_of_a_recreated_consumer() {
     let (Some(broker), Some(database)) = (Broker::start(Kind::Nats, 1).await, Database::start().await) else {
