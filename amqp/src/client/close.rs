@@ -1,9 +1,11 @@
 //! Closes a consumer's channel without breaking the queue's order, and at a graceful shutdown without losing its acks.
 //!
 //! If a single active consumer is cancelled, the broker activates a standby before it has the prefetched messages back,
-//! so the standby overtakes them. Closing the channel returns them first. So where the order matters, no cancel
+//! so the standby overtakes them. On any quorum queue, the deliveries that are on their way at a cancel return at once,
+//! ahead of the earlier ones. Closing the channel returns them all in order. So where the order matters, no cancel
 //! precedes the close, however the channel ends.
 //! Tested by `standby_receives_the_backlog_in_order_however_the_active_channel_ends`.
+//! Tested by `restarts_during_a_backlog_keep_the_order`.
 //!
 //! While a quorum queue is slow, the broker buffers acks in the channel's process, and discards them when the channel
 //! closes. An ack has no response to wait for. But subscribing and cancelling also go through the queue's log, and
@@ -52,7 +54,7 @@ impl<'a> Consumers<'a> {
         let broker = &state.broker;
         // A cancel flushes the acks. If it would break the order, flush by adding a standby consumer instead, which
         // receives nothing from a single-active-consumer queue.
-        if let Some(tag) = subscribed.clone().filter(|_| !state.cancel_breaks_order()) {
+        if let Some(tag) = subscribed.clone().filter(|_| !state.in_order) {
             broker.with_timeout(channel.basic_cancel(tag, BasicCancelOptions::default())).await?;
         } else if subscribed.is_some() && state.single_active() == Some(true) {
             let queue = short_string(&state.config.queue);
@@ -75,7 +77,7 @@ impl<'a> Consumers<'a> {
 
 impl Drop for Consumers<'_> {
     fn drop(&mut self) {
-        if self.state.must_return_before_cancel() {
+        if self.state.in_order {
             // The first poll sends the close, after which a dropped consumer sends nothing. The response is not
             // awaited, because the broker may never send it. On a channel that has already ended, this does nothing.
             let _ = self.channel.close(200, "done".into()).now_or_never();

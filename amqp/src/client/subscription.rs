@@ -229,12 +229,8 @@ impl ConsumerState {
     }
 
     /// Returns whether another replica takes over as soon as this one has no consumer, or has neither that nor the lease.
-    pub(crate) fn must_return_before_cancel(&self) -> bool {
-        self.cancel_breaks_order() || self.reader_lease().is_some()
-    }
-
-    /// Returns whether a standby consumer could overtake the messages that this one holds.
-    pub(crate) fn cancel_breaks_order(&self) -> bool {
-        self.in_order && self.single_active() != Some(false)
+    fn must_return_before_cancel(&self) -> bool {
+        let may_have_standby = self.in_order && self.single_active() != Some(false);
+        may_have_standby || self.reader_lease().is_some()
     }
 }

@@ -52,6 +52,29 @@ async fn rolling_deploys_keep_the_order_without_a_warning(kind: Kind) {
     assert_eq!(warnings, [""; 0]);
 }
 
+// The backlog exceeds the prefetch, so the last acknowledgements of each worker make the broker send further messages.
+on_brokers!(restarts_during_a_backlog_keep_the_order: rabbitmq = RabbitMq, nats = Nats);
+async fn restarts_during_a_backlog_keep_the_order(kind: Kind) {
+    const RESTARTS: u32 = 12;
+    const BACKLOG: u32 = 6000;
+    const MANY_KEYS: u32 = 50;
+    let (Some(broker), Some(database)) = (Broker::start(kind, 1).await, Database::start().await) else {
+        return;
+    };
+    let ledger = Ledger::with([]);
+    let start = || Replica::start(Some(&database), broker.service(&ledger, Setup::default()));
+    broker.publish(0..BACKLOG, MANY_KEYS).await;
+    for restart in 0..RESTARTS {
+        let replica = start().await;
+        ledger.until_done(restart * BACKLOG / RESTARTS + MANY_KEYS).await;
+        replica.stop().await;
+    }
+    let last = start().await;
+    ledger.until_done(BACKLOG).await;
+    last.stop().await;
+    ledger.assert_in_order(BACKLOG, MANY_KEYS);
+}
+
 on_brokers!(random_faults_keep_the_order_of_three_replicas);
 async fn random_faults_keep_the_order_of_three_replicas(kind: Kind) {
     const ROUNDS: u32 = 6;
