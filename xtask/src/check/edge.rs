@@ -1,6 +1,6 @@
 //! Checks that the edge examples can be cross-compiled with only a Rust toolchain.
 //!
-//! Their dependency graphs must contain no C code, HTTP, SQL or broker client other than MQTT's.
+//! Their dependency graphs must contain no C code, no HTTP client or server, no SQL, and no broker client but MQTT's.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,6 +12,8 @@ use crate::command::{capture, cargo};
 
 pub(crate) const PACKAGES: [&str; 2] = ["--package=einmal-edge", "--package=einmal-gateway"];
 const MQTT_CLIENT: &str = "rumqttc-v5-next";
+/// `check_status` takes this crate's types. It is pure Rust, does no I/O, and adds no other crate.
+const HTTP_TYPES: &str = "http";
 
 /// Crates that compile C code or search for a C library.
 const C_BUILD_CRATES: &[&str] =
@@ -24,6 +26,7 @@ pub(super) fn dependencies(root: &Path) -> Result<()> {
     if !names.remove(MQTT_CLIENT) {
         bail!("`cargo tree` did not list {MQTT_CLIENT}; has its output changed?");
     }
+    names.remove(HTTP_TYPES);
     let found = [forbidden(&names), c_build_crates(&names)].concat();
     if !found.is_empty() {
         bail!("the edge examples depend on {}", found.join(", "));
