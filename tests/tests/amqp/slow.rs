@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use einmal::worker::{Lanes, WorkerConfig};
+use einmal::worker::{Lanes, Limits, WorkerConfig};
 use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, AmqpWorker, Queues};
 use einmal_services::proxy::Direction;
@@ -106,7 +106,10 @@ async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
     const MESSAGES: usize = 100;
     let test = "last_acks_reach_a_slow_quorum_queue_at_shutdown";
     let Some(broker) = DedicatedBroker::for_test(test, Release::Four, "").await.unwrap() else { return };
-    for kind in [Queues::quorum(), Queues::quorum().single_active_consumer()] {
+    // An ordered consumer without a single active consumer has no way to flush that keeps the order.
+    let setups =
+        [(Queues::quorum(), Lanes::None), (Queues::quorum().single_active_consumer(), Lanes::Partition)];
+    for (kind, lanes) in setups {
         let queue = Queue::on(broker.direct(), "last-acks", kind).await.unwrap();
         queue.publish(0..MESSAGES).await.unwrap();
         let (proceed, folder) = (CancellationToken::new(), tempfile::tempdir().unwrap());
@@ -119,8 +122,9 @@ async fn last_acks_reach_a_slow_quorum_queue_at_shutdown() {
                 .then(|()| tokio::time::sleep(Duration::from_millis(10)));
             paced.map(Ok::<(), Failure>)
         };
-        let ordered = WorkerConfig { lanes: Lanes::Partition, ..WorkerConfig::default() };
-        let worker = queue.worker(AmqpConfig::builder(&queue.address, &queue.name)).unwrap().worker(ordered);
+        let limits = Limits { handlers: 1, ..Limits::default() };
+        let config = WorkerConfig { lanes, limits, ..WorkerConfig::default() };
+        let worker = queue.worker(AmqpConfig::builder(&queue.address, &queue.name)).unwrap().worker(config);
         let running = Running::start(worker.build(MemoryStore::default(), handler).unwrap());
         running
             .until("all deliveries", || Ok(running.worker().summary().received == MESSAGES as u64))
