@@ -1,7 +1,7 @@
 //! Closes a consumer's channel without breaking the queue's order, and at a graceful shutdown without losing its acks.
 //!
 //! If a single active consumer is cancelled, the broker activates a standby before it has the prefetched messages back,
-//! so the standby overtakes them. On any quorum queue, the deliveries that are on their way at a cancel return at once,
+//! so the standby overtakes them. On any quorum queue, the deliveries that are on their way at a cancel return immediately,
 //! ahead of the earlier ones. Closing the channel returns them all in order. So where the order matters, no cancel
 //! precedes the close, however the channel ends.
 //! Tested by `standby_receives_the_backlog_in_order_however_the_active_channel_ends`.
