@@ -57,7 +57,7 @@ impl HealthIssue<'_> {
     }
 
     /// [`degrade`](Self::degrade) for callers that log the cause themselves.
-    pub(crate) fn degrade_quietly(&self, reason: impl Into<IssueText>) {
+    pub fn degrade_quietly(&self, reason: impl Into<IssueText>) {
         self.report(Severity::Degraded, reason.into());
     }
 

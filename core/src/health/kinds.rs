@@ -90,6 +90,8 @@ kinds! {
         // RabbitMQ, NATS and SQS
         DeliveryLimit = "deliveries",
         NoDeliveries = "no deliveries",
+        DroppedMessages = "dropped messages",
+        Takeover = "takeover",
 
         // RabbitMQ
         AmqpConsumer = "consumer",
@@ -103,6 +105,7 @@ kinds! {
         AmqpQueueDeleted = "queue deleted",
         AmqpTransientMessages = "transient messages",
         AmqpBindings = "bindings",
+        AmqpBrokerDelays = "broker delays",
 
         // NATS and SQS
         Broker = "broker",
@@ -110,7 +113,6 @@ kinds! {
         Deadlines = "deadlines",
         Lag = "lag",
         Backups = "backups",
-        DroppedMessages = "dropped messages",
         Discarded = "discarded",
 
         // MQTT
