@@ -35,7 +35,7 @@ pub(crate) mod writes;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -84,6 +84,8 @@ struct State {
     stopped_workers: Mutex<HashMap<QueueName, Arc<AtomicBool>>>,
     reported_orphans: Mutex<HashSet<QueueName>>,
     is_unattended: AtomicBool,
+    syncs_late: AtomicBool,
+    connections: AtomicU64,
 }
 
 /// The disk of an embedded store.
@@ -107,6 +109,28 @@ impl LocalState {
     #[must_use]
     pub fn id(&self) -> u64 {
         *self.0.id.get_or_init(rand::random)
+    }
+
+    /// For `einmal-redis`: records that the server syncs each write, but can confirm it before that sync has finished.
+    /// Messages then wait in the store by default, and are acknowledged two seconds after their write.
+    #[doc(hidden)]
+    pub fn record_late_syncs(&self) {
+        self.0.syncs_late.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn syncs_late(&self) -> bool {
+        self.0.syncs_late.load(Ordering::Relaxed)
+    }
+
+    /// For `einmal-redis`: records a new connection before its first call, because its server may have restarted.
+    #[doc(hidden)]
+    pub fn record_connection(&self) {
+        self.0.connections.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Returns how many connections were recorded.
+    pub(crate) fn connections(&self) -> u64 {
+        self.0.connections.load(Ordering::SeqCst)
     }
 
     /// Reports or clears the `problem` that a transactional step has found in its `database`.

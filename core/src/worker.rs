@@ -457,6 +457,7 @@ impl Worker {
             // This outlasts the source, whose last deliveries may wait for the end of a pause.
             () = agent.watch_store() => None,
             () = Box::pin(handover::maintain(shared)) => None,
+            never = Box::pin(handover::settle_after_syncs(shared)) => match never {},
             never = Box::pin(shared.flow.replay.save_periodically(&shared.flow)) => match never {},
         };
         if timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.shutdown()).await.is_none() {
@@ -490,6 +491,7 @@ impl Worker {
         let finished = async {
             let panicked = tasks.join().await;
             if panicked.is_none() {
+                shared.wait_for_delayed_acks().await;
                 // The process may exit next, so the outcomes in the background may use the drain period too.
                 shared.closing.raise();
                 shared.flow.client.store.writes().backlog_drained().await;

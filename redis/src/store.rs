@@ -70,7 +70,8 @@ use crate::{expire, list, record};
 /// durable. A server that can't run the store's scripts is refused with an error that is not retryable.
 ///
 /// With `appendfsync everysec`, each outcome waits up to two seconds for the disk, and the store logs a warning and
-/// does not report itself as durable. Valkey 9.1 responds to `WAITAOF` before that sync has finished.
+/// does not report itself as durable. Valkey 9.1 responds to `WAITAOF` before that sync has finished, so a message
+/// that moves into the store is acknowledged two seconds after its write.
 ///
 /// A duplicate that reads a recent outcome also waits for the disk. A step's result is as durable as an outcome.
 ///

@@ -24,6 +24,8 @@ pub(crate) struct Message {
     tracks_origin: bool,
     /// Whether no worker runs it, so that its sender or the user's code decides when it is tried again.
     pub(crate) is_retried_by_caller: bool,
+    /// Whether its whole partition or queue waits while it waits in its worker.
+    pub(crate) blocks_partition: bool,
     /// Set only once. `None` until the ID lookup has responded.
     identified: Option<Identified>,
     /// See [`adopt_fingerprint`](Self::adopt_fingerprint).
@@ -54,6 +56,7 @@ impl Message {
             delivery,
             tracks_origin: true,
             is_retried_by_caller: false,
+            blocks_partition: false,
             identified: None,
             adopted_fingerprint: OnceLock::new(),
             sharing: OnceLock::new(),

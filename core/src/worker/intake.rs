@@ -121,8 +121,10 @@ impl<'a> Router<'a> {
         let mut gated = Vec::with_capacity(if self.gate.is_some() { self.arrived.len() } else { 0 });
         let received = InFlight::receive(self.shared, &mut self.arrived);
         // Unlike a loop, this reuses the vector's memory for the unordered deliveries.
-        let unordered = Vec::from_iter(received.into_iter().filter_map(|item| {
-            let Some(lane) = self.lane_of(&item) else { return Some(item) };
+        let unordered = Vec::from_iter(received.into_iter().filter_map(|mut item| {
+            let lane = self.lane_of(&item);
+            item.message.blocks_partition = self.blocks_partition(&item, lane.as_ref());
+            let Some(lane) = lane else { return Some(item) };
             let is_gated = self.gate.is_some() && lane.is_record_key();
             let next = if is_gated { &mut gated } else { &mut self.ordered };
             next.push((lane, item));
@@ -139,6 +141,12 @@ impl<'a> Router<'a> {
         for id in self.queues.push(self.ordered.drain(..)) {
             self.tasks.spawn(lane::process(Arc::clone(self.shared), Arc::clone(&self.queues), id, None));
         }
+    }
+
+    /// The user's own loop may await each call, whatever its lanes are.
+    fn blocks_partition(&self, item: &InFlight, lane: Option<&LaneId>) -> bool {
+        !item.message.is_queued()
+            && (self.shared.flow.is_own_loop || lane.is_some_and(|lane| !lane.is_record_key()))
     }
 
     /// Returns the lane of `item`, and notes a delivery that lacks the key by which it should be ordered.

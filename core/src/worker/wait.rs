@@ -118,6 +118,9 @@ pub(super) async fn settle_or_wait(
         Box::pin(wait_in_store(shared, item, why, delay)).await;
         return None;
     }
+    if order == Order::Strict && matches!(cause, Cause::Retry { .. }) {
+        item.report_retry_without_handover(delay);
+    }
     let scheduled_pause = wait_state.record_scheduled(shared, &item.message, cause, delay);
     let mut is_scheduled = scheduled_pause.is_some();
     let pause = scheduled_pause.unwrap_or(delay);

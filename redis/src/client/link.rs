@@ -62,6 +62,7 @@ impl Link {
         if !client.is_read_only() {
             link.load_scripts().await?;
         }
+        client.local.record_connection();
         Ok(link)
     }
 

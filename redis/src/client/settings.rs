@@ -184,10 +184,11 @@ impl Settings {
             return Err(CallError::misconfigured(Cause::Other, refusal));
         }
 
-        let is_durable = wait.disk
-            && wait.local
-            && self.config("appendfsync") == Some("always")
-            && self.info("maxmemory_policy").is_some();
+        let is_checked = wait.disk && wait.local && self.info("maxmemory_policy").is_some();
+        let is_durable = is_checked && self.config("appendfsync") == Some("always");
+        if is_checked && self.config("appendfsync") == Some("everysec") {
+            client.local.record_late_syncs();
+        }
         let weaker = (client.is_durable && !is_durable).then(|| {
             format!(
                 "Redis at {endpoint} was durable when the store connected, and now a power loss can lose outcomes, whose \

@@ -66,7 +66,7 @@ pub(in crate::flow) async fn store(
         return Disposition::Unsettled(Unsettled::Store(error));
     }
     let mut next_try =
-        lease.is_enforced().then(|| plan::next_try(flow, &lease, &mut attempt_error)).flatten();
+        lease.is_enforced().then(|| plan::next_try(flow, &lease, message, &mut attempt_error)).flatten();
     if let Some(left) = time_left {
         expiry::limit_delay(left, &mut attempt_error, next_try.as_mut());
     }

@@ -21,10 +21,14 @@ use crate::outbox::Bound;
 /// Retries use about half of the concurrency at most. The messages behind a successful retry share all of it with new
 /// messages.
 ///
+/// A message that waits at its broker and blocks a whole partition or queue is retried at least every 30 seconds for
+/// its first 15 minutes.
+///
 /// The retries end at the policy's [deadline](crate::PolicyBuilder::max_age).
 ///
-/// If you set `max_attempts` or `backoff`, only a restart starts retries early, and only with ten attempts or
-/// more. Let the retries of a topic or queue finish before you stop consuming it, or they end as dead letters.
+/// If you set `max_attempts` or `backoff`, those 30 seconds don't apply, and only a restart starts retries early, and
+/// only with ten attempts or more. Let the retries of a topic or queue finish before you stop consuming it, or they end
+/// as dead letters.
 ///
 /// Without durable retries, `Failure::retry_after` waits at most five minutes by default.
 ///
@@ -46,6 +50,8 @@ impl DurableRetries {
     ///
     /// Messages that are already held stay held, so that one canary can't reorder a backlog. When all workers have this
     /// setting, `einmal queue release SCOPE` releases them.
+    ///
+    /// Messages then wait in any store. If that is not durable, a restart can lose them, and the worker warns of that.
     pub const fn overtake(mut self, overtake: bool) -> Self {
         self.overtake = Some(overtake);
         self
@@ -60,6 +66,9 @@ impl DurableRetries {
     /// Such dead letters always go to the store, and their IDs stay marked as failed for ten years. A message without
     /// a key, a conflicting duplicate, an expired message, and one that an operator has skipped hold no key. Without
     /// `order_by_key`, the messages that a batch handler has already run can't be held.
+    ///
+    /// Passing `false` alone does not move messages into a store that is not durable. To do that, also set
+    /// [`limit`](Self::limit).
     pub const fn dead_letter_holds_key(mut self, holds: bool) -> Self {
         self.dead_letter_holds_key = Some(holds);
         self
@@ -73,6 +82,14 @@ impl DurableRetries {
     pub const fn limit(mut self, limit: Bound) -> Self {
         self.limit = Some(limit);
         self
+    }
+
+    /// Returns whether the program asks that messages wait in any store. One that only turns holding off does not.
+    const fn asks_for_store(self) -> bool {
+        !matches!(
+            self,
+            Self { overtake: None | Some(false), dead_letter_holds_key: Some(false), limit: None }
+        )
     }
 
     /// Names a value that `self` sets and `later` does not.

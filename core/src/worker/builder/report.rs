@@ -49,6 +49,13 @@ impl WorkerReport {
     pub(super) fn log(&self, retries: &RetrySettings) {
         self.warn_of_unused();
         self.warn_of_short_retries(retries);
+        if retries.overtakes_in_volatile_store {
+            tracing::warn!(
+                scope = self.settings.scope.as_ref().map(display),
+                "with `overtake`, a failed message is acknowledged and waits in a store that is not durable, so a restart \
+                 can lose it: use a durable store, or remove `overtake`"
+            );
+        }
         let Self { settings, config } = self;
         let policy = &settings.policy;
         let rules = policy.rules();

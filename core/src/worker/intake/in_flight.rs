@@ -231,11 +231,18 @@ impl InFlight {
 
     /// Settles the delivery with its broker, unless the assignment was lost. The outcome must be durable.
     pub(in crate::worker) fn settle(self, settled: &Settled) {
-        self.settle_with(FinalResult::from_settled(settled), |ack| ack.settle(settled));
+        let result = FinalResult::from_settled(settled);
+        if self.shared.needs_placeholder(settled) && self.awaits_sync() {
+            return self.settle_after_sync(result, Some(settled));
+        }
+        self.settle_with(result, |ack| ack.settle(settled));
     }
 
     /// Like [`settle`](Self::settle), for a message that now waits in the store.
     pub(in crate::worker) fn settle_stored(self, result: FinalResult) {
+        if self.awaits_sync() {
+            return self.settle_after_sync(result, None);
+        }
         self.settle_with(result, AnyAck::settle_stored);
     }
 
@@ -244,9 +251,7 @@ impl InFlight {
         let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
         // A lost ack only causes a redelivery, which gets the stored outcome.
         let _ = caught_at(self.message.delivery.position(), || settle(ack));
-        let Shared { flow, counters, .. } = &*self.shared;
-        counters.settle_seconds.record(flow.clock.monotonic().saturating_sub(self.received_at));
-        counters.record_result(result);
+        self.shared.record_settled(result, self.received_at);
     }
 
     /// Requeues the delivery at its broker, to be redelivered after about `delay`. Returns whether the broker
@@ -270,6 +275,13 @@ impl InFlight {
             });
         }
         returned
+    }
+}
+
+impl Shared {
+    pub(in crate::worker) fn record_settled(&self, result: FinalResult, received_at: Duration) {
+        self.counters.settle_seconds.record(self.flow.clock.monotonic().saturating_sub(received_at));
+        self.counters.record_result(result);
     }
 }
 

@@ -90,6 +90,9 @@ impl Demand {
         }
         let now = consumer.now();
         let (in_flight, _, waiting) = budget.usage();
+        // These are in the store, and only their acknowledgements wait.
+        let stored = consumer.shared.delayed_acks();
+        let waiting = waiting + stored;
         let mut held = consumer.held();
         if held.unsent_acks() >= limits.deliveries {
             return 0;
@@ -100,9 +103,10 @@ impl Demand {
         let per_slot =
             consumer.shared.uniform_batch_len().filter(|_| flow.mode.get().is_enforced()).unwrap_or(1);
         let prefetch = load.prefetch(now);
+        let unfinished = load.messages.saturating_sub(stored);
         // A message or lane that waits for its retry needs no slot. In a single lane, it blocks all others.
         let (target, busy, queued) = match consumer.config.lanes {
-            Lanes::Partition => (2 * per_slot, load.messages, load.messages),
+            Lanes::Partition => (2 * per_slot, unfinished, unfinished),
             Lanes::Key | Lanes::None => {
                 let waiting_lanes = waiting.min(load.lanes.len());
                 let unordered = load.unordered.saturating_sub(waiting - waiting_lanes);
@@ -117,7 +121,7 @@ impl Demand {
             let allowance = control.allowance(now);
             if control.is_breaker_open() {
                 // The held messages may all be poison, so each probe gets one that is untried.
-                let may_run = consumer.config.lanes != Lanes::Partition || load.messages == 0;
+                let may_run = consumer.config.lanes != Lanes::Partition || unfinished == 0;
                 if !may_run || requested > 0 || now < self.next_probe_at {
                     return 0;
                 }
@@ -126,7 +130,7 @@ impl Demand {
             }
             let admitted =
                 if control.has_waiters() { 0 } else { allowance.unwrap_or(1).saturating_mul(per_slot) };
-            let buffered = load.messages.saturating_sub(in_flight);
+            let buffered = unfinished.saturating_sub(in_flight);
             wanted = wanted.min(admitted.saturating_sub(buffered).max(prefetch.saturating_sub(queued)));
         }
         // Each call has a fixed cost, so a small one is made only for a handler that would be idle.

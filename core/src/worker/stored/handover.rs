@@ -22,8 +22,10 @@ mod capacity;
 mod dead_letter;
 mod followers;
 mod held_keys;
+mod in_place;
 mod lookup;
 mod stored;
+mod unsynced;
 
 use std::time::Duration;
 
@@ -36,18 +38,19 @@ pub(in crate::worker) use self::followers::hand_over_followers;
 use self::held_keys::HeldKeys;
 pub(in crate::worker) use self::lookup::{find_free_keys, mark_free_keys, orders_to_look_up};
 pub(in crate::worker) use self::stored::release_claims_of_stored;
+use self::unsynced::Unsynced;
+pub(in crate::worker) use self::unsynced::settle_after_syncs;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::flow::disposition::{Disposition, Later, Unsettled};
-use crate::flow::outcome::retries::resolve::Storing;
+use crate::flow::disposition::{Disposition, Later};
+use crate::flow::outcome::retries::resolve::{AtBroker, Storing};
 use crate::flow::{Flow, Order};
-use crate::health::IssueText;
 use crate::message::delivery::Delivery;
 use crate::queue_format::{StoredDeadLetter, key_order};
 use crate::store::queue::{
     AcceptRequest, Handover, HandoverKind, HandoverResponse, History, InOrderQueue, MAX_BYTES,
 };
 use crate::store::system_tables::is_consumer_queue;
-use crate::worker::intake::budget::{BlockCause, Hold};
+use crate::worker::intake::budget::Hold;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::ordering::OrderRule;
 use crate::worker::reports::summary::FinalResult;
@@ -57,8 +60,6 @@ use crate::worker::{Lanes, Shared};
 /// How soon a handover is tried again after an error, and while the queue is full.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const RETRY_AFTER_FULL: Duration = Duration::from_secs(5);
-/// How long a message may wait in place before that is a health issue.
-const REPORT_AFTER: Duration = Duration::from_secs(30);
 /// A first delay that is longer than this was probably requested by the handler.
 const MAX_FIRST_DELAY: Duration = Duration::from_secs(5);
 
@@ -74,6 +75,7 @@ pub(in crate::worker) struct Handovers {
     pub(in crate::worker) held: HeldKeys,
     pub(in crate::worker) capacity: Capacity,
     calls: Calls,
+    unsynced: Unsynced,
 }
 
 /// The handover of one delivery.
@@ -115,6 +117,7 @@ impl Handovers {
             held: HeldKeys::default(),
             capacity: Capacity::new(flow, retries.and_then(|retries| retries.limit)),
             calls: Calls::default(),
+            unsynced: Unsynced::default(),
         })
     }
 
@@ -198,15 +201,10 @@ impl Handovers {
         let flow = &item.shared.flow;
         let delivery = &item.message.delivery;
         if !self.stores(delivery) {
-            return Err(Obstacle::Unstorable(if self.is_strict {
-                "its partition or queue has a strict order"
-            } else {
-                "it must stay at its broker, as it does if the store is not durable, with replies, and in a FIFO queue: fix \
-                 the error that the log shows"
-            }));
+            return Err(Obstacle::at_broker(flow.retries.at_broker));
         }
         let identity = item.message.identity().filter(|_| item.can_hand_over());
-        let identity = identity.ok_or(Obstacle::Unstorable("its broker needs its result"))?;
+        let identity = identity.ok_or(Obstacle::at_broker(AtBroker::Reply))?;
         capacity.map_or(Ok(()), Capacity::check).map_err(Obstacle::Full)?;
         let encode = || {
             let stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
@@ -324,34 +322,6 @@ impl InFlight {
 
     fn can_hand_over(&self) -> bool {
         self.ack.as_ref().is_some_and(|ack| ack.supports_handover())
-    }
-
-    /// Reports `obstacle`, and returns a wait that ends after `due_in`, or when the handover is worth another try.
-    fn wait_in_place(&mut self, obstacle: Obstacle, why: Later, due_in: Duration) -> Disposition {
-        let position = self.message.delivery.position();
-        let (retry_after, reason) = match obstacle {
-            Obstacle::Store(error) if error.is_fatal() => {
-                return Disposition::Unsettled(Unsettled::Store(error));
-            }
-            Obstacle::Store(error) => (
-                due_in.min(RETRY_AFTER),
-                Some(
-                    IssueText::from(format!("{position} can't move into the store, and waits in place: "))
-                        .then(&error),
-                ),
-            ),
-            Obstacle::Full(reason) => (due_in.min(RETRY_AFTER_FULL), Some(reason.into())),
-            Obstacle::Unstorable(cause) => {
-                let waited = self.shared.flow.clock.monotonic().saturating_sub(self.received_at);
-                let reason = || {
-                    format!("{position} waits in place, with the messages behind it, because {cause}").into()
-                };
-                (due_in, (waited.saturating_add(due_in) >= REPORT_AFTER).then(reason))
-            }
-        };
-        self.handover.issue =
-            reason.map(|reason| self.shared.budget.hold(BlockCause::Handover).with_reason(reason));
-        Disposition::Later { why, retry_after }
     }
 }
 

@@ -24,6 +24,10 @@ const MIN_TRIES: u32 = 5;
 const FIRST_STRETCHED_RETRY: u32 = 3;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_STRETCH: Duration = Duration::from_secs(3600);
+/// For `BLOCKING_PERIOD`, a message that blocks a whole partition or queue waits at most this long. Nothing else could
+/// discover the end of an outage for it.
+const MAX_BLOCKING_DELAY: Duration = Duration::from_secs(30);
+const BLOCKING_PERIOD: Duration = Duration::from_mins(15);
 
 /// Returns whether a message from `entry`, or else from a broker, has durable retries.
 pub(in crate::flow) fn is_durable(flow: &Flow, entry: Option<&QueuedEntry>) -> bool {
@@ -99,6 +103,7 @@ pub(in crate::flow) struct NextTry {
 pub(in crate::flow) fn next_try(
     flow: &Flow,
     lease: &Lease,
+    message: &Message,
     attempt_error: &mut AttemptError,
 ) -> Option<NextTry> {
     let entry = lease.held.queued.as_deref();
@@ -109,7 +114,10 @@ pub(in crate::flow) fn next_try(
     let earlier = entry.map(|entry| entry.history().clone()).unwrap_or_default();
     let tries = failed_tries(entry, lease.claim()).saturating_add(1);
     let postponed = earlier.postponed.saturating_add(1);
-    let backoff = |limit| backoff(flow, tries, deferral::age(&*flow.clock, lease), limit);
+    let backoff = |limit| {
+        let age = deferral::age(&*flow.clock, lease);
+        backoff(flow, tries, age, limit, max_blocking_delay(flow, message, age))
+    };
     let (delay, postponed, error) = match attempt_error {
         AttemptError::Postponed(delay) => {
             // An open breaker turns failures into delays, and such a message is still retrying.
@@ -148,16 +156,23 @@ pub(in crate::flow) fn next_try(
     })
 }
 
+/// Returns the limit on the backoff of `message`, if it has one because it blocks its partition or queue.
+fn max_blocking_delay(flow: &Flow, message: &Message, age: Duration) -> Option<Duration> {
+    // A total outage aligns the wait with others, which lengthens it.
+    let max = if flow.batches.outage.is_on() { MAX_BLOCKING_DELAY / 2 } else { MAX_BLOCKING_DELAY };
+    (message.blocks_partition && flow.retries.wakes_early && age < BLOCKING_PERIOD).then_some(max)
+}
+
 /// Returns the delay after `tries` failed tries, of a message whose retries end when its `age` reaches `limit`.
-fn backoff(flow: &Flow, tries: u32, age: Duration, limit: Duration) -> Duration {
+fn backoff(flow: &Flow, tries: u32, age: Duration, limit: Duration, max: Option<Duration>) -> Duration {
     // Early tries, as at each start of a rollout, must not give a recent failure the delays of an old one.
     let ceiling = BACKOFF.ceiling(tries).min(age.saturating_mul(2).saturating_add(BACKOFF.initial));
-    let mut delay = jittered(&*flow.clock, ceiling, 0.5..1.0);
+    let mut delay = jittered(&*flow.clock, ceiling.min(max.unwrap_or(Duration::MAX)), 0.5..1.0);
     let left = limit.saturating_sub(age);
     // Nothing counts the messages that wait at their broker, or could end their delays early.
     let is_counted = flow.retries.waits_in_store()
         && flow.client.store.queue().is_some_and(|queue| queue.in_order().is_some());
-    if tries >= FIRST_STRETCHED_RETRY && is_counted {
+    if tries >= FIRST_STRETCHED_RETRY && is_counted && max.is_none() {
         // Full jitter lets some keys retry soon, and they discover the end of an outage for the others.
         let spread = (2 * RETRY_INTERVAL).saturating_mul(flow.schedule.blocked_keys()).min(MAX_STRETCH);
         delay = delay.max(jittered(&*flow.clock, spread, 0.0..1.0));

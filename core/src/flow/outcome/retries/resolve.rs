@@ -13,6 +13,7 @@ use crate::error::{InvalidSetting, within};
 use crate::flow::admission::control::CircuitBreaker;
 use crate::outbox::Bound;
 use crate::policy::Policy;
+use crate::process_state::LocalState;
 use crate::store::DedupStore;
 
 /// With a lower `max_attempts`, the starts of one deployment could use up a message's attempts.
@@ -55,7 +56,7 @@ pub(crate) enum Runner {
 pub(crate) struct StoreSupport {
     pub(crate) name: &'static str,
     pub(crate) has_ordered_queue: bool,
-    /// Whether every confirmed write survives a restart of the machine, and the replacement of a container.
+    /// Whether an acknowledged message in it survives a restart of the machine, and the replacement of a container.
     pub(crate) is_persistent: bool,
     pub(crate) is_shared: bool,
     /// Whether it is sled or fjall, which may be on a device where nobody can redrive a dead letter.
@@ -66,10 +67,12 @@ impl StoreSupport {
     pub(crate) fn new(store: &dyn DedupStore) -> Self {
         let capabilities = store.capabilities();
         let disk = store.local_state().and_then(|local| local.disk());
+        // The acknowledgements then wait for the sync.
+        let syncs_late = store.local_state().is_some_and(LocalState::syncs_late);
         Self {
             name: capabilities.name,
             has_ordered_queue: store.queue().is_some_and(|queue| queue.in_order().is_some()),
-            is_persistent: capabilities.durable && !disk.is_some_and(|disk| disk.is_volatile),
+            is_persistent: (capabilities.durable || syncs_late) && !disk.is_some_and(|disk| disk.is_volatile),
             is_shared: capabilities.shared,
             is_embedded: store.local_state().is_some_and(|local| local.timeline().is_some()),
         }
@@ -85,6 +88,10 @@ pub(crate) struct RetrySettings {
     /// Whether the program has asked for the order of each key, and has not given it up with `overtake`.
     pub(crate) keeps_key_order: bool,
     pub(crate) is_strict: bool,
+    /// Why a message stays at its broker, if it does.
+    pub(crate) at_broker: AtBroker,
+    /// Whether a broker's messages wait in a store that can lose them, although `overtake` does not say so.
+    pub(crate) overtakes_in_volatile_store: bool,
     /// The limits of a message with durable retries. A message that is in the store already has them in any case.
     pub(crate) durable_limits: RetryLimits,
     /// The limits of any other message.
@@ -93,7 +100,8 @@ pub(crate) struct RetrySettings {
     pub(crate) has_own_backoff: bool,
     /// Whether the start of a worker makes failed messages due.
     pub(crate) wakes_at_start: bool,
-    /// Whether probes and successful retries make failed messages due.
+    /// Whether failed messages are retried ahead of their backoff: by probes, after successful retries, and while they
+    /// block a partition.
     pub(crate) wakes_early: bool,
 }
 
@@ -114,6 +122,16 @@ pub(crate) enum Storing {
     /// Only if the broker may soon stop delivering it.
     NearLimit,
     Never,
+}
+
+/// Why a message that must wait stays at its broker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AtBroker {
+    StrictOrder,
+    Fifo,
+    Reply,
+    NoOrderedQueue,
+    VolatileStore,
 }
 
 /// When a failing message is dead-lettered.
@@ -167,11 +185,16 @@ pub(crate) fn resolve(
         _ => choices.breaker.unwrap_or_else(|| default_breaker(runner, durable)),
     };
     let set = &policy.set;
+    let overtakes = durable.is_some_and(|durable| durable.overtake);
     Ok(RetrySettings {
         durable,
         breaker,
-        keeps_key_order: choices.asks_for_order && !durable.is_some_and(|durable| durable.overtake),
+        keeps_key_order: choices.asks_for_order && !overtakes,
         is_strict: choices.is_strict,
+        at_broker: why_at_broker(choices, runner, store),
+        overtakes_in_volatile_store: overtakes
+            && !store.is_persistent
+            && !matches!(runner, Runner::Jobs | Runner::Harness),
         durable_limits: RetryLimits {
             max_attempts: set.max_attempts.unwrap_or(UNLIMITED),
             deadline: set.max_age.unwrap_or(RETRY_DEADLINE),
@@ -200,10 +223,20 @@ fn storing(overtake: bool, choices: &RetryChoices, runner: Runner, store: &Store
         // Another worker, or the next one, could get the later messages of a key, and would not know that it is held.
         Runner::FifoConsumer if (store.is_shared || !store.is_persistent) && !overtake => Storing::Never,
         _ if choices.is_strict => at_broker,
-        _ if choices.durable.is_some() => Storing::Always,
+        _ if choices.durable.flatten().is_some_and(DurableRetries::asks_for_store) => Storing::Always,
         Runner::ReplyingConsumer => at_broker,
         _ if store.has_ordered_queue && store.is_persistent => Storing::Always,
         _ => at_broker,
+    }
+}
+
+const fn why_at_broker(choices: &RetryChoices, runner: Runner, store: &StoreSupport) -> AtBroker {
+    match runner {
+        _ if choices.is_strict => AtBroker::StrictOrder,
+        Runner::FifoConsumer => AtBroker::Fifo,
+        Runner::ReplyingConsumer => AtBroker::Reply,
+        _ if store.has_ordered_queue => AtBroker::VolatileStore,
+        _ => AtBroker::NoOrderedQueue,
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
+use super::unsynced::Write;
 use super::{Handovers, ordered_queue};
 use crate::cancellation::Stop;
 use crate::error::{StoreError, StoreErrorKind};
@@ -85,6 +86,7 @@ impl Handovers {
         holds_keys: bool,
         stop: Stop<'_>,
     ) -> Responses {
+        let unsynced = Write::begin(flow, &requests, holds_keys);
         let (reply, mut responses) = oneshot::channel();
         self.calls.lock().push_back(Group { requests, holds_keys, reply });
         let exchange = async {
@@ -96,11 +98,15 @@ impl Handovers {
                 }
             }
         };
-        tokio::select! {
+        let responses = tokio::select! {
             biased;
-            () = stop.requested() => Ok(Vec::new()),
-            responses = exchange => responses,
+            () = stop.requested() => Vec::new(),
+            responses = exchange => responses?,
+        };
+        if let Some(write) = unsynced {
+            self.unsynced.record(flow, write, &responses);
         }
+        Ok(responses)
     }
 
     async fn call(&self, flow: &Flow) {

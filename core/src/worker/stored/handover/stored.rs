@@ -106,7 +106,7 @@ pub(super) async fn is_running_from_store(handovers: &Handovers, item: &mut InFl
     is_stored(&item.shared.flow, id).await.unwrap_or(false)
 }
 
-async fn is_stored(flow: &Flow, id: EntryId) -> Result<bool, StoreError> {
+pub(super) async fn is_stored(flow: &Flow, id: EntryId) -> Result<bool, StoreError> {
     let queue = flow.client.store.queue().ok_or_else(crate::store::no_queue_error)?;
     match flow.client.call(queue.note(id, NoteRequest::Read), flow.client.call_timeout()).await {
         Err(error) if means_nothing_stored(flow, &error) => Ok(false),

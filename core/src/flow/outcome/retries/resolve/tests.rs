@@ -60,6 +60,7 @@ fn settings_resolve_as_the_table_says() {
     let breaker = |breaker| RetryChoices { breaker: Some(breaker), ..unset };
     let ordered = |choices| RetryChoices { asks_for_order: true, ..choices };
     let discarding = RetryChoices { may_lose_dead_letters: true, ..unset };
+    let no_holds = retries.dead_letter_holds_key(false);
     let no_capacity = Bound { messages: 0, bytes: 1 };
     #[rustfmt::skip]
     let table = [
@@ -93,6 +94,14 @@ fn settings_resolve_as_the_table_says() {
         (policy, ordered(unset), FifoConsumer, SHARED, "at broker, 18 h, since stored"),
         (policy, ordered(unset), Jobs, NO_QUEUE, "stored, 18 h, since stored"),
         (policy, ordered(discarding), Jobs, SHARED, "stored, 18 h, since stored"),
+        // Turning that off does not choose where messages wait.
+        (policy, ordered(with(no_holds)), Consumer, MEMORY, "at broker, 18 h, since stored"),
+        (policy, ordered(with(no_holds.overtake(false))), Consumer, MEMORY, "at broker, 18 h, since stored"),
+        (policy, ordered(with(no_holds)), Consumer, UNSYNCED, "at broker until limit, 18 h, since stored"),
+        (policy, ordered(with(no_holds)), ReplyingConsumer, SHARED, "at broker until limit, 18 h, since stored"),
+        (policy, ordered(with(no_holds)), OwnLoop, MEMORY, "at broker, 18 h, since stored, breaker"),
+        (policy, ordered(with(no_holds.overtake(true))), Consumer, MEMORY, "stored, 18 h, since stored"),
+        (policy, ordered(with(no_holds.limit(Bound::default()))), Consumer, MEMORY, "stored, 18 h, since stored"),
         // The deadline. A value that equals the default counts as set.
         (policy.max_age(18 * HOUR), unset, Consumer, EMBEDDED, "stored, 18 h"),
         (policy.max_age(24 * HOUR), unset, Consumer, SHARED, "stored, 24 h"),

@@ -1,0 +1,93 @@
+//! Reports a message that must wait and can't move into the store, with what ends that wait and what avoids it.
+
+use std::time::Duration;
+
+use super::{Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
+use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::flow::outcome::retries::resolve::AtBroker;
+use crate::health::IssueText;
+use crate::operator::queues::shell_word;
+use crate::worker::intake::budget::BlockCause;
+use crate::worker::intake::in_flight::InFlight;
+
+/// How long a message may wait in place before that is a health issue.
+const REPORT_AFTER: Duration = Duration::from_secs(30);
+
+impl Obstacle {
+    pub(super) const fn at_broker(cause: AtBroker) -> Self {
+        Self::Unstorable(match cause {
+            AtBroker::StrictOrder => {
+                "its partition or queue has a strict order (with `order_by_key()` instead, a message delays only its own \
+                 key)"
+            }
+            AtBroker::Fifo => {
+                "it comes from a FIFO queue (it would wait in sled or fjall on a persistent volume, and in any store \
+                 with `DurableRetries::overtake`, which gives up the order)"
+            }
+            AtBroker::Reply => {
+                "it must stay at its broker for its reply (with `unordered()`, it would delay no other message)"
+            }
+            AtBroker::NoOrderedQueue => {
+                "the store has no ordered queue (a Redis Cluster needs `Placement::OneNode` for one)"
+            }
+            AtBroker::VolatileStore => {
+                "the store is not durable (it would wait in PostgreSQL, in sled or fjall on a persistent volume, or in a \
+                 Redis with `appendfsync always` or `everysec`, `wait_for_disk` and the commands `INFO` and `CONFIG GET`)"
+            }
+        })
+    }
+}
+
+impl InFlight {
+    /// Reports `obstacle`, and returns a wait that ends after `due_in`, or when the handover is worth another try.
+    pub(super) fn wait_in_place(&mut self, obstacle: Obstacle, why: Later, due_in: Duration) -> Disposition {
+        let position = self.message.delivery.position();
+        let (retry_after, reason) = match obstacle {
+            Obstacle::Store(error) if error.is_fatal() => {
+                return Disposition::Unsettled(Unsettled::Store(error));
+            }
+            Obstacle::Store(error) => (
+                due_in.min(RETRY_AFTER),
+                Some(
+                    IssueText::from(format!("{position} can't move into the store, and waits in place: "))
+                        .then(&error),
+                ),
+            ),
+            Obstacle::Full(reason) => (due_in.min(RETRY_AFTER_FULL), Some(reason.into())),
+            Obstacle::Unstorable(cause) => {
+                let waited = self.shared.flow.clock.monotonic().saturating_sub(self.received_at);
+                (due_in, (waited.saturating_add(due_in) >= REPORT_AFTER).then(|| self.describe_wait(cause)))
+            }
+        };
+        self.handover.issue =
+            reason.map(|reason| self.shared.budget.hold(BlockCause::Handover).with_reason(reason));
+        Disposition::Later { why, retry_after }
+    }
+
+    /// Reports the retry of a lane's head if the store has no ordered queue, so that no handover has done that.
+    pub(in crate::worker) fn report_retry_without_handover(&mut self, due_in: Duration) {
+        let retries = &self.shared.flow.retries;
+        if self.shared.handover.is_none() && retries.durable.is_some() && !self.message.is_queued() {
+            let obstacle = Obstacle::at_broker(retries.at_broker);
+            let _ = self.wait_in_place(obstacle, Later::NotYet, due_in);
+        }
+    }
+
+    fn describe_wait(&self, cause: &str) -> IssueText {
+        let position = self.message.delivery.position();
+        let text = IssueText::from(format!(
+            "{position} waits in place, with the messages behind it, because {cause}"
+        ));
+        // A follower has not failed.
+        let Some(key) = self.message.dedup_key().filter(|_| !self.is_follower()) else { return text };
+        let text = text.then(": fix the error that the log shows");
+        let store = &self.shared.flow.client.store;
+        if !store.capabilities().shared && store.timeline().is_none() {
+            return text.then(", as `einmal fail` can't reach a store in memory");
+        }
+        let scope = shell_word(key.scope().as_str());
+        let id = shell_word(key.id().as_str());
+        text.then(", or dead-letter the message with `einmal fail`")
+            .then_detail(format_args!(", as in `einmal fail {scope} {id}`"))
+    }
+}
