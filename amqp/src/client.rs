@@ -7,6 +7,7 @@
 //! | `channel` | receives and acknowledges the deliveries of one channel |
 //! | `channel_error`, `close` | end a channel, after an error or gracefully |
 //! | `subscription` | subscribes to the queue only while the store is available |
+//! | `takeover` | delays a subscription that would break the order |
 //! | `monitor`, `lag`, `starvation` | poll the queue, count its waiting messages, and detect a consumer that receives nothing |
 //! | `samples` | tells the job queues that follow the consumer when the earlier messages are settled |
 //! | `prefetch` | adapts the prefetch count to the consumer timeout |
@@ -16,7 +17,8 @@
 //! | `loss_checks` | finds the ways in which those queues lose messages |
 //! | `check` | reports what a worker would find, without changing anything |
 //! | `origin` | identifies the cluster and vhost of the queue |
-//! | `delivery_limit`, `rescue` | protect messages that approach a quorum queue's delivery limit |
+//! | `delivery_limit`, `rescue`, `old_handlers` | protect messages that approach a quorum queue's delivery limit |
+//! | `dropped` | reports the messages that have exceeded it |
 //! | `publisher` | publishes with publisher confirms |
 //! | `replies` | publishes replies and moved-back dead letters before their ack |
 //! | `requeue` | republishes messages to a delay queue or to their own queue |
@@ -36,11 +38,13 @@ pub(crate) mod custom_queue;
 pub(crate) mod dead_letter_reader;
 mod deletion;
 pub(crate) mod delivery_limit;
+mod dropped;
 mod exchange_checks;
 pub(crate) mod inspect;
 mod lag;
 mod loss_checks;
 pub(crate) mod monitor;
+mod old_handlers;
 mod origin;
 mod persistence;
 pub(crate) mod prefetch;

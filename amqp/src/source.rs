@@ -13,6 +13,8 @@ use futures_util::FutureExt;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::client::prefetch::{PrefetchWindow, RetryWait};
 use crate::client::replies::Replies;
@@ -85,6 +87,8 @@ pub(crate) struct AckContext {
     pub(crate) replies: Replies,
     pub(crate) requeuer: Requeuer,
     pub(crate) window: Arc<PrefetchWindow>,
+    /// Counts the [`AmqpAck`]s that exist, including those of channels that have ended.
+    pub(crate) unsettled: TaskTracker,
     /// Cancelled when shutdown begins.
     pub(crate) closing: CancellationToken,
 }
@@ -100,6 +104,7 @@ pub struct AmqpAck {
     delivered_at: Instant,
     /// Counts the message while it waits for its retry in this process.
     waiting: Option<RetryWait>,
+    _counted: TaskTrackerToken,
 }
 
 impl AmqpAck {
@@ -109,7 +114,15 @@ impl AmqpAck {
         mailbox: Arc<AckMailbox>,
         ack_context: Arc<AckContext>,
     ) -> Self {
-        Self { tag: Some(tag), delivery, mailbox, ack_context, delivered_at: Instant::now(), waiting: None }
+        Self {
+            _counted: ack_context.unsettled.token(),
+            tag: Some(tag),
+            delivery,
+            mailbox,
+            ack_context,
+            delivered_at: Instant::now(),
+            waiting: None,
+        }
     }
 
     /// Requeues the message for a retry after `delay`. Returns false if it must wait in this process instead.

@@ -54,7 +54,7 @@ pub enum AmqpWorkerError {
 ///
 /// 1. After 3 redeliveries, or half of a smaller limit, it saves a backup among the store's dead letters and
 ///    processes the message as usual. The backup is removed when the message is settled. If the broker drops the
-///    message first, the backup remains for a redrive, and a running worker logs a warning once the queue is empty.
+///    message first, the backup remains for a redrive, and workers report the health issue `dropped messages`.
 /// 2. It republishes an unordered message to the end of the queue, which resets the count. That happens at half the
 ///    limit, or after 3 redeliveries if the limit is unknown. At three quarters, an ordered message moves into the store
 ///    and runs from there. It is republished instead, so that later messages overtake it, without durable retries, if it
@@ -62,6 +62,9 @@ pub enum AmqpWorkerError {
 /// 3. It moves the message to the dead-letter queue if republishing fails, and either the backup has failed or three
 ///    quarters of the limit are used. Republishing fails on a full `reject-publish` queue, and without write
 ///    permission on `amq.default`.
+///
+/// An ordered message can't move into the store while a handler of its key still runs. If the connection is lost again
+/// meanwhile, the worker subscribes only when such handlers have ended, unless the queue has `x-expires`.
 ///
 /// If the store fails or has no queue, an unordered message is republished instead of backed up. An ordered message
 /// is then backed up in the dead-letter queue, from which the backup is not removed. All these dead letters have the

@@ -1,11 +1,12 @@
 //! The life of one consumer channel, from connecting to closing. This is the only place where the consumer's
 //! deliveries are received and acknowledged.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::{BackupId, Deployment, ReaderLease, ReaderSamples, sharing_missing_key};
+use einmal::__private::{BackupId, Deployment, IssueKind, ReaderLease, ReaderSamples, sharing_missing_key};
 use einmal::Delivery;
 use einmal::worker::{Assignment, HealthCell, Incoming, Worker};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
@@ -13,7 +14,7 @@ use futures_util::{FutureExt, StreamExt};
 use lapin::message::Delivery as LapinDelivery;
 use lapin::options::{BasicAckOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions};
 use lapin::{Acker, Connection, Consumer};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
@@ -68,6 +69,10 @@ pub(crate) struct ConsumerState {
     /// The samples of the job queues that follow the worker; `None` for a custom consumer loop.
     pub(crate) samples: Option<ReaderSamples>,
     pub(crate) rescue: Arc<Rescue>,
+    /// Whether a channel has ended with messages that the worker should have moved into the store.
+    pub(crate) has_returned_near_limit: AtomicBool,
+    /// Notified when a channel has [caught up](super::dropped) with the returned messages.
+    pub(crate) caught_up: Notify,
     /// The deliveries that wait for the worker.
     pub(crate) intake: Arc<DeliveryQueue>,
     pub(crate) ack_context: Arc<AckContext>,
@@ -101,6 +106,8 @@ struct ChannelDeliveries<'a> {
     last_rescue: Option<JoinHandle<()>>,
     /// The backup IDs of the unsettled deliveries that are close to the delivery limit, by delivery tag.
     backups: HashMap<u64, BackupId>,
+    /// The tags of those that the worker is to move into the store.
+    near_limit: HashSet<u64>,
     /// The deliveries that were dropped unsettled, to be redelivered to the worker at `redeliver_at`.
     dropped: Vec<(u64, Delivery)>,
     redeliver_at: Instant,
@@ -171,7 +178,17 @@ impl ConsumerState {
             return Ok(());
         }
         let version = Wire::version(&self.broker).await.map_err(|error| ChannelEnd::Lost(error.into()))?;
-        delays.check_version(&version).map_err(ChannelEnd::Fatal)
+        delays.check_version(&version).map_err(ChannelEnd::Fatal)?;
+        // A custom consumer loop is only assumed to need the order.
+        if self.in_order && self.worker.is_some() {
+            self.health.issue(IssueKind::AmqpBrokerDelays).degrade(format!(
+                "with `Delays::by_the_broker`, {:?} also delays the messages that a restart or a lost connection \
+                 returns, so later messages overtake them although this consumer is ordered: remove that setting, and \
+                 use a queue without `x-delayed-retry-type`",
+                self.config.queue()
+            ));
+        }
+        Ok(())
     }
 
     /// Consumes while it maintains the lease, and releases the lease when the channel has ended.
@@ -224,6 +241,7 @@ impl ConsumerState {
             consumers: Consumers::new(self, &channel, new_consumers),
             last_rescue: None,
             backups: HashMap::new(),
+            near_limit: HashSet::new(),
             dropped: Vec::new(),
             redeliver_at: Instant::now(),
             overtakers: Overtakers::default(),
@@ -256,6 +274,7 @@ impl ConsumerState {
             samples.set_problem(None);
         }
         self.ack_context.window.record_blocked(self.is_blocked_by_retries());
+        self.has_returned_near_limit.fetch_or(!deliveries.near_limit.is_empty(), Ordering::Relaxed);
         self.clear_channel_issues();
         deliveries.mailbox.end();
         deliveries.assignment.closing.cancel();
@@ -376,7 +395,7 @@ impl ConsumerState {
         self.record_route(lapin_delivery.exchange.as_str());
         let delivery = self.take_delivery(&mut lapin_delivery);
         deliveries.acks.delivered(lapin_delivery.acker);
-        deliveries.subscription.count_delivery();
+        deliveries.subscription.count_delivery(lapin_delivery.redelivered);
 
         let risk = deliveries.delivery_limit.risk(&delivery);
         let is_at_risk = risk > Risk::None;
@@ -391,6 +410,9 @@ impl ConsumerState {
         }
 
         let incoming = self.incoming(tag, delivery, deliveries);
+        if self.rescue.is_left_to_worker(&incoming, risk) {
+            deliveries.near_limit.insert(tag);
+        }
         let rescue = Arc::clone(&self.rescue).run(incoming, risk, running_rescue);
         let task = self.background_tasks.spawn(rescue);
         if self.in_order {
@@ -445,12 +467,14 @@ impl ConsumerState {
         for tag in events.settled {
             if let Some(backup) = deliveries.backups.remove(&tag) {
                 self.rescue.release(backup);
+                deliveries.near_limit.remove(&tag);
             }
             deliveries.acks.settle(tag);
         }
         for (tag, has_failed) in events.requeued {
             // The backup is not released, because the message will return.
             deliveries.backups.remove(&tag);
+            deliveries.near_limit.remove(&tag);
             deliveries.acks.requeue(tag, has_failed);
         }
         if !events.dropped.is_empty() {

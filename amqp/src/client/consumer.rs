@@ -4,6 +4,7 @@
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use einmal::__private::{Backups, Deployment, IssueKind, ReaderSamples, log_repea
 use einmal::Backoff;
 use einmal::worker::{HealthCell, Member, Worker};
 use futures_util::FutureExt;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -162,6 +164,7 @@ impl AmqpConsumer {
             },
             requeuer: Requeuer::new(Arc::clone(&publisher), Arc::clone(&config.queue), config.delays.clone()),
             window: Arc::new(PrefetchWindow::new(config.limits.prefetch, config.limits.consumer_timeout)),
+            unsettled: TaskTracker::new(),
             closing: stopping.intake.clone(),
         };
         let rescue = Rescue {
@@ -182,6 +185,8 @@ impl AmqpConsumer {
         let state = ConsumerState {
             deployment: worker.as_deref().map(Deployment::new).unwrap_or_default(),
             last_transient: Mutex::default(),
+            has_returned_near_limit: AtomicBool::new(false),
+            caught_up: Notify::new(),
             worker,
             samples,
             rescue: Arc::new(rescue),
@@ -203,6 +208,7 @@ impl AmqpConsumer {
             let result = tokio::select! {
                 result = AssertUnwindSafe(run(&state)).catch_unwind() => result,
                 never = state.rescue.clean_up_periodically() => match never {},
+                never = state.report_dropped_messages() => match never {},
             };
             let result = result.unwrap_or_else(|panic| {
                 let text = panic_text(&*panic);

@@ -115,6 +115,7 @@ impl ConsumerState {
         let mut delayed = DelayedMessages::new(&self.config);
         let mut channel = None;
         let mut delivered = 0;
+        let mut has_caught_up = false;
         loop {
             sleep(POLL_INTERVAL).await;
             let tag = subscription.tag();
@@ -148,6 +149,15 @@ impl ConsumerState {
             self.health.issue(IssueKind::AmqpWaiting).set_degraded(problem);
             let is_consuming =
                 tag.is_some() && tag == subscription.tag() && !self.stopping.intake.is_cancelled();
+            // A quorum queue with a slow leader reports 0 for both counts.
+            let is_empty =
+                stats.as_ref().is_some_and(|stats| stats.consumer_count() > 0 && stats.message_count() == 0);
+            if is_consuming && !window.has_at_risk() && (is_empty || subscription.has_first_delivery()) {
+                self.rescue.report_missing();
+                if !std::mem::replace(&mut has_caught_up, true) {
+                    self.caught_up.notify_one();
+                }
+            }
             let Some(stats) = stats else {
                 if is_consuming && window.widen() {
                     return ChannelError::PrefetchIncreased;
@@ -182,9 +192,6 @@ impl ConsumerState {
                 // Require messages too, because a quorum queue with a slow leader reports 0 for both counts.
                 if stats.consumer_count() == 0 && stats.message_count() > 0 {
                     return ChannelError::ConsumerMissing;
-                }
-                if stats.consumer_count() > 0 && stats.message_count() == 0 && !window.has_at_risk() {
-                    self.rescue.report_missing();
                 }
                 if window.widen() {
                     return ChannelError::PrefetchIncreased;
@@ -264,7 +271,7 @@ impl ConsumerState {
     pub(crate) fn clear_channel_issues(&self) {
         self.clear_lag();
         self.report_other_consumers(false);
-        [IssueKind::AmqpWaiting, IssueKind::NoDeliveries, IssueKind::AmqpQueueFull]
+        [IssueKind::AmqpWaiting, IssueKind::NoDeliveries, IssueKind::AmqpQueueFull, IssueKind::Takeover]
             .into_iter()
             .for_each(|kind| self.health.issue(kind).clear());
     }

@@ -288,6 +288,8 @@ impl Delays {
     /// **This has not been tested on a real RabbitMQ 4.3 yet.** The tests cover only that an older broker is
     /// detected, and the order in which requeues and acks are sent.
     ///
+    /// The broker also delays the messages of a closed channel, so an ordered worker reports a health issue.
+    ///
     /// A failed attempt is requeued with `reject`, which the broker counts as a delivery. Other delays use `nack`.
     #[doc(alias = "delayed_retry")]
     pub const fn by_the_broker(shortest: Duration, longest: Duration) -> Self {

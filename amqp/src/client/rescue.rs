@@ -9,6 +9,7 @@
 //! - `Imminent`: the message is republished. If that fails, it is moved to the dead-letter queue.
 //!
 //! Republishing would break the order, so an ordered message is left to the worker if that can move it into the store.
+//! Behind a running handler it can't do so yet, which [`old_handlers`](super::old_handlers) covers.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,17 +30,18 @@ use crate::source::{AmqpAck, DeliveryQueue};
 
 /// The reason of the dead letters that this module publishes. With this reason, a redrive derives the message ID in
 /// the same way as a first delivery does.
-const REASON: &str = "foreign";
+pub(crate) const REASON: &str = "foreign";
 const DEAD_LETTER_DETAIL: &str =
     "the message was about to reach its queue's delivery limit, and could not be republished";
-const BACKUP_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; it is removed when the \
+/// Workers recognize the backups in the store by this text, so it must not change.
+pub(crate) const BACKUP_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; it is removed when the \
                              message is settled, so redrive it if it stays";
 const COPY_DETAIL: &str = "backup of a message that its queue may drop at the delivery limit; a redrive runs it only if \
                            it has not run";
 const IN_STORE: &str = "among the store's dead letters";
 /// The maximum number of backup IDs to remember. It exceeds any prefetch, so a larger set would consist mostly of
 /// messages that other workers have settled.
-const MAX_REMEMBERED_BACKUPS: usize = 100_000;
+pub(crate) const MAX_REMEMBERED_BACKUPS: usize = 100_000;
 const CLEAN_UP_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -89,12 +91,10 @@ impl Rescue {
         if risk == Risk::None {
             return self.intake.push(incoming);
         }
-        if risk >= Risk::High && matches!(early_backup, Some(Ok(()))) && incoming.ack.can_hand_over() {
+        if matches!(early_backup, Some(Ok(()))) && self.is_left_to_worker(&incoming, risk) {
+            self.report(returned, Some(IN_STORE), &[]);
             let delivery = near_delivery_limit(delivery.clone());
-            if self.worker.as_ref().is_some_and(|worker| worker.stores_on_arrival(&delivery)) {
-                self.report(returned, Some(IN_STORE), &[]);
-                return self.intake.push(Incoming { delivery, ..incoming });
-            }
+            return self.intake.push(Incoming { delivery, ..incoming });
         }
         // If the backup failed and republishing has no drawback, republish now instead of waiting for a higher risk.
         let republish_is_free =
@@ -147,6 +147,14 @@ impl Rescue {
         self.intake.push(incoming);
     }
 
+    /// Returns whether the worker would save `incoming`, by moving it into the store.
+    pub(crate) fn is_left_to_worker(&self, incoming: &Incoming<AmqpAck>, risk: Risk) -> bool {
+        let Some(worker) = &self.worker else { return false };
+        risk >= Risk::High
+            && incoming.ack.can_hand_over()
+            && worker.stores_on_arrival(&near_delivery_limit(incoming.delivery.clone()))
+    }
+
     fn report(&self, returned: u64, backup: Option<&str>, failures: &[String]) {
         let consequence = match backup {
             Some(location) => format!("it has a backup {location}"),
@@ -196,17 +204,17 @@ impl Rescue {
         }
     }
 
-    /// Logs an error, once, for backed-up messages that did not come back. Call it when the queue is empty, and the consumer holds
-    /// no message that is at risk.
+    /// Logs an error, once, for backed-up messages that did not come back. Call it when the channel has
+    /// [caught up](super::dropped), and holds no message that is at risk.
     pub(crate) fn report_missing(&self) {
         let count = std::mem::take(&mut *self.backed_up()).len();
         if count > 0 {
             tracing::error!(
                 queue = &*self.queue,
                 count,
-                "messages that were backed up near the delivery limit were not redelivered to this worker, and the \
-                 queue is empty. Unless another consumer received them, the broker has dropped them: redrive the \
-                 dead letters with the reason `{REASON}`"
+                "messages that were backed up near the delivery limit were not redelivered to this worker. Unless \
+                 another consumer received them, the broker has dropped them: redrive the dead letters with \
+                 the reason `{REASON}`"
             );
         }
     }

@@ -2,7 +2,7 @@
 //! delivery against its delivery limit, even if no handler can run. The exceptions are queues that lose messages
 //! without a consumer: see [`SubscriptionRule`].
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -47,11 +47,18 @@ pub(crate) struct Subscription {
     tag: Mutex<Option<ShortString>>,
     delivered: AtomicU64,
     settled: AtomicU64,
+    has_first_delivery: AtomicBool,
 }
 
 impl Subscription {
     pub(crate) fn new(prefetch: u16) -> Self {
-        Self { prefetch, tag: Mutex::default(), delivered: AtomicU64::new(0), settled: AtomicU64::new(0) }
+        Self {
+            prefetch,
+            tag: Mutex::default(),
+            delivered: AtomicU64::new(0),
+            settled: AtomicU64::new(0),
+            has_first_delivery: AtomicBool::new(false),
+        }
     }
 
     pub(crate) const fn prefetch(&self) -> u16 {
@@ -66,8 +73,14 @@ impl Subscription {
         *self.tag.lock().unwrap_or_else(PoisonError::into_inner) = tag;
     }
 
-    pub(crate) fn count_delivery(&self) {
+    pub(crate) fn count_delivery(&self, is_redelivery: bool) {
         self.delivered.fetch_add(1, Ordering::Relaxed);
+        self.has_first_delivery.fetch_or(!is_redelivery, Ordering::Relaxed);
+    }
+
+    /// Returns whether the channel has received a message that had never been delivered before.
+    pub(crate) fn has_first_delivery(&self) -> bool {
+        self.has_first_delivery.load(Ordering::Relaxed)
     }
 
     pub(crate) fn count_settled(&self, count: usize) {
@@ -111,13 +124,17 @@ impl ConsumerState {
             let reader = self.reader(lease);
             let is_due = outage.is_none() && subscription.tag().is_none() && paused_since.is_none();
             let may_subscribe = match (&reader, is_due) {
-                (Some(reader), true) => {
+                // The broker counts this channel's own cancelled consumer until its messages are settled.
+                (Some(reader), true) if subscription.unsettled() == 0 => {
                     match Box::pin(takeover.is_complete(self, connection, reader)).await {
                         Ok(is_complete) => is_complete,
                         Err(error) => return error.into(),
                     }
                 }
-                _ => is_due,
+                _ => {
+                    takeover.interrupt(self);
+                    is_due
+                }
             };
             let step = match (&outage, subscription.tag()) {
                 _ if self.stopping.intake.is_cancelled() => Ok(()),

@@ -9,12 +9,15 @@
 //!
 //! Invariant: On a local store, a new connection does not overtake the messages that an old one holds.
 //! Tested by `new_connection_waits_for_the_messages_of_the_old_one`.
+//!
+//! Invariant: One false or failed count does not end the wait.
+//! Tested by `wait_for_another_consumer_is_reported_and_outlasts_false_and_failed_counts`.
 
 use std::time::Duration;
 
-use einmal::__private::{Reader, ReaderLease};
+use einmal::__private::{IssueKind, Reader, ReaderLease};
 use einmal::worker::Worker;
-use lapin::Connection;
+use lapin::{Connection, Queue};
 use tokio::time::Instant;
 
 use crate::client::channel::ConsumerState;
@@ -25,15 +28,36 @@ use crate::config::AmqpConfig;
 
 /// The broker checks once in each heartbeat, and closes a connection that was silent during two whole ones.
 const HEARTBEATS_UNTIL_CLOSE: u32 = 3;
+/// A quorum queue without a responsive leader reports no consumers and no messages, as an idle queue does. That is
+/// believed after this many responses in a row, which are at least [`EMPTY_RESPONSE_SPACING`] apart.
+const EMPTY_RESPONSES: u32 = 3;
+const EMPTY_RESPONSE_SPACING: Duration = Duration::from_secs(1);
+/// A graceful handover takes less than this, and is no health issue.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
 
-/// The wait of one channel for the queue's previous consumer.
+/// What the broker's responses say about the queue's other consumers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Others {
+    Present,
+    Absent,
+    /// The queue looks empty and unused, which is not believed yet.
+    Unconfirmed,
+    /// The broker does not count them.
+    Unknown,
+}
+
+/// The wait of one channel for the queue's previous consumer, and for [old handlers](super::old_handlers).
 #[derive(Default)]
 pub(crate) struct Takeover {
+    /// When another consumer was first seen.
     began: Option<Instant>,
+    empty_responses: u32,
+    last_empty_response: Option<Instant>,
+    awaits_handlers: bool,
 }
 
 impl Takeover {
-    /// Returns whether the channel may subscribe now.
+    /// Returns whether the channel may subscribe now, and reports why it may not.
     pub(crate) async fn is_complete(
         &mut self,
         state: &ConsumerState,
@@ -41,39 +65,116 @@ impl Takeover {
         reader: &Reader,
     ) -> Result<bool, BrokerError> {
         let must_consume = state.subscription_rule() == SubscriptionRule::AlwaysConsume;
-        match reader {
-            Reader::Any => return Ok(true),
-            Reader::This => {}
-            Reader::Unknown(_) if must_consume => {}
-            Reader::Other | Reader::Unknown(_) => {
-                self.began = None;
-                return Ok(false);
-            }
+        let may_read = match reader {
+            Reader::Any | Reader::This => true,
+            Reader::Unknown(_) => must_consume,
+            Reader::Other => false,
+        };
+        if may_read && state.awaits_old_handlers().await {
+            self.report_handlers(state);
+            return Ok(false);
+        }
+        if std::mem::take(&mut self.awaits_handlers) {
+            self.interrupt(state);
+        }
+        if !may_read || *reader == Reader::Any {
+            self.reset(state);
+            return Ok(may_read);
         }
         let stats = state.queue_stats(connection, &mut None).await?;
-        let has_others = stats.is_some_and(|stats| stats.consumer_count() > 0);
-        if *reader != Reader::This {
-            return Ok(!has_others);
+        let others = self.observe(stats.as_ref());
+        let is_complete = match others {
+            Others::Absent => {
+                state.inspection().has_lasting_consumers = false;
+                true
+            }
+            // A poll that has failed says nothing new.
+            Others::Unknown if self.began.is_none() => true,
+            Others::Present | Others::Unknown => *reader == Reader::This && self.has_waited_enough(state),
+            Others::Unconfirmed => false,
+        };
+        if is_complete {
+            self.reset(state);
+        }
+        Ok(is_complete)
+    }
+
+    /// Records that the channel could not subscribe anyway, for a reason that is reported elsewhere.
+    pub(crate) fn interrupt(&mut self, state: &ConsumerState) {
+        self.forget_empty_responses();
+        state.health.issue(IssueKind::Takeover).clear();
+    }
+
+    fn reset(&mut self, state: &ConsumerState) {
+        self.began = None;
+        self.interrupt(state);
+    }
+
+    const fn forget_empty_responses(&mut self) {
+        self.empty_responses = 0;
+        self.last_empty_response = None;
+    }
+
+    fn observe(&mut self, stats: Option<&Queue>) -> Others {
+        let others = match stats {
+            None => Others::Unknown,
+            Some(stats) if stats.consumer_count() > 0 => Others::Present,
+            Some(stats) if stats.message_count() > 0 => Others::Absent,
+            Some(_) => return self.count_empty_response(),
+        };
+        self.forget_empty_responses();
+        others
+    }
+
+    fn count_empty_response(&mut self) -> Others {
+        if self.last_empty_response.is_none_or(|last| last.elapsed() >= EMPTY_RESPONSE_SPACING) {
+            self.empty_responses += 1;
+            self.last_empty_response = Some(Instant::now());
+        }
+        if self.empty_responses >= EMPTY_RESPONSES { Others::Absent } else { Others::Unconfirmed }
+    }
+
+    /// Returns whether the other consumer has stayed for so long that it can't be a lost connection.
+    fn has_waited_enough(&mut self, state: &ConsumerState) -> bool {
+        if state.inspection().has_lasting_consumers {
+            return true;
         }
         let heartbeat = state.config.address.first.query.heartbeat.unwrap_or_default();
         let limit = HEARTBEATS_UNTIL_CLOSE * Duration::from_secs(heartbeat.into());
         let queue = state.config.queue();
-        let mut inspection = state.inspection();
-        inspection.has_lasting_consumers &= has_others;
-        if has_others && !inspection.has_lasting_consumers {
-            let began = self.began.get_or_insert_with(|| {
-                tracing::info!(queue, ?limit, "waiting until the queue's previous consumer has gone");
-                Instant::now()
-            });
-            if began.elapsed() >= limit {
-                tracing::warn!(
-                    queue,
-                    "the queue still has another consumer, so its messages can run out of order: stop it"
-                );
-                inspection.has_lasting_consumers = true;
-            }
+        let began = self.began.get_or_insert_with(|| {
+            tracing::info!(queue, ?limit, "waiting until the queue's previous consumer has gone");
+            Instant::now()
+        });
+        let waited = began.elapsed();
+        if waited >= limit {
+            tracing::warn!(
+                queue,
+                "the queue still has another consumer, so its messages can run out of order: stop it"
+            );
+            state.inspection().has_lasting_consumers = true;
+            return true;
         }
-        Ok(!has_others || inspection.has_lasting_consumers)
+        // The wait is expected during a deploy, so it logs no warning. The replica stays ready, because a rolling deploy
+        // stops the other consumer only then.
+        if waited >= REPORT_AFTER {
+            state.health.issue(IssueKind::Takeover).degrade_quietly(format!(
+                "not consuming {queue:?} for up to {} s, to keep its order: it has another consumer, which may hold \
+                 earlier messages. Unless that is a previous reader or a lost connection, stop it",
+                limit.as_secs()
+            ));
+        }
+        false
+    }
+
+    fn report_handlers(&mut self, state: &ConsumerState) {
+        self.awaits_handlers = true;
+        state.health.issue(IssueKind::Takeover).degrade(format!(
+            "not consuming {:?} until the handlers that have outlasted a lost connection have ended, because the \
+             messages behind them are near the queue's delivery limit. Raise the limit, and find out why handlers are \
+             slow and connections are lost",
+            state.config.queue()
+        ));
     }
 }
 

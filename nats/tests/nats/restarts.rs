@@ -100,6 +100,20 @@ async fn assert_order_across_restarts(consumer: serde_json::Value) {
 }
 
 #[tokio::test]
+async fn wait_for_the_messages_of_another_reader_is_reported() {
+    let (Some(nats), service) = (Nats::start("").await, Deployment::default()) else { return };
+    nats.create_consumer(json!({ "ack_wait": 600 * SECOND.as_nanos() })).await;
+    nats.send_numbered(0..1).await;
+    let other = service.start(&nats, 64, 0);
+    other.until("the delivery", || Ok(other.worker().summary().received == 1)).await.unwrap();
+    let running = service.start(&nats, 64, BACKLOG);
+    running.until_degraded("1 of its messages were delivered to another reader").await.unwrap();
+    other.stop().await.unwrap();
+    running.until("the run", || Ok(service.done() == [0])).await.unwrap();
+    until_healthy(&running).await;
+}
+
+#[tokio::test]
 async fn lag_includes_delivered_messages_that_are_not_acknowledged() {
     let (Some(nats), service) = (Nats::start("").await, Deployment::default()) else { return };
     nats.send_numbered(0..20).await;

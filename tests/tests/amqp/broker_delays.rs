@@ -7,7 +7,7 @@ use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, Delays, Queues};
 use einmal_services::Service;
 use einmal_tests::amqp::{Queue, properties};
-use einmal_tests::running::Running;
+use einmal_tests::running::{Running, Runs};
 use lapin::uri::AMQPUri;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::tcp::OwnedReadHalf;
@@ -52,17 +52,13 @@ async fn intercept(
     }
 }
 
-/// The queue has no delay arguments, so the message is redelivered immediately, before its retry is due.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_failed_attempt_is_requeued_with_reject() {
-    let test = "only_a_failed_attempt_is_requeued_with_reject";
-    let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
-    let (version, seen) = (queue.version().await.unwrap(), SeenMethods::default());
-    let release: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
+/// Returns an address at which the queue's broker seems to support delayed retries.
+async fn newer_broker(queue: &Queue, seen: &SeenMethods) -> String {
+    let version = queue.version().await.unwrap();
     let broker = queue.address.parse::<AMQPUri>().unwrap().authority;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Service::RabbitMq.address_at("127.0.0.1", listener.local_addr().unwrap().port());
-    let recorded = Arc::clone(&seen);
+    let recorded = Arc::clone(seen);
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             tokio::spawn(intercept(
@@ -73,6 +69,17 @@ async fn only_a_failed_attempt_is_requeued_with_reject() {
             ));
         }
     });
+    address
+}
+
+/// The queue has no delay arguments, so the message is redelivered immediately, before its retry is due.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_failed_attempt_is_requeued_with_reject() {
+    let test = "only_a_failed_attempt_is_requeued_with_reject";
+    let Some(queue) = Queue::for_test(test, Queues::quorum()).await.unwrap() else { return };
+    let (version, seen) = (queue.version().await.unwrap(), SeenMethods::default());
+    let release: Vec<u32> = version.split('.').filter_map(|number| number.parse().ok()).collect();
+    let address = newer_broker(&queue, &seen).await;
     queue.send(b"x".to_vec(), properties("a")).await.unwrap();
     let wait = Duration::from_secs(300);
     let config = AmqpConfig::builder(address, &queue.name).delays(Delays::by_the_broker(wait, wait));
@@ -89,4 +96,22 @@ async fn only_a_failed_attempt_is_requeued_with_reject() {
         let attempt = einmal_amqp::delivery_of("q", &mut message).attempt_hint();
         assert!(matches!(attempt, Some(2 | 3)), "{attempt:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delays_are_a_health_issue_only_beside_an_order() {
+    let Some(queue) = Queue::for_test("broker-delays", Queues::quorum()).await.unwrap() else { return };
+    let (address, wait) = (newer_broker(&queue, &SeenMethods::default()).await, Duration::from_secs(1));
+    for is_ordered in [false, true] {
+        let config = AmqpConfig::builder(&address, &queue.name).delays(Delays::by_the_broker(wait, wait));
+        let builder = queue.worker(config).unwrap();
+        let builder = if is_ordered { builder.order_by_key() } else { builder };
+        let running =
+            Running::start(builder.build(MemoryStore::default(), Runs::default().counter()).unwrap());
+        running.until("the start", || Ok(running.worker().health().read().ready)).await.unwrap();
+        let reasons = running.worker().health().read().reasons;
+        assert_eq!(reasons.concat().contains("`Delays::by_the_broker`"), is_ordered, "{reasons:?}");
+        running.stop().await.unwrap();
+    }
+    queue.delete().await.unwrap();
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use einmal::worker::{Lanes, Limits, WorkerConfig};
-use einmal::{Context, DedupStore, Failure, MemoryStore};
+use einmal::{Context, DedupStore, Failure, Handler, MemoryStore};
 use einmal_amqp::{AmqpConfig, AmqpConfigBuilder, AmqpWorker, Queues};
 use einmal_services::proxy::Proxy;
 use einmal_services::rabbitmq::Release;
@@ -35,22 +35,25 @@ impl Gate {
         lanes: Lanes,
         store: impl DedupStore,
     ) -> Running<AmqpWorker> {
+        let limits = Limits { handlers: 1, ..Limits::default() };
+        let worker = AmqpWorker::builder(config.build().unwrap());
+        let worker = worker.worker(WorkerConfig { lanes, limits, ..WorkerConfig::default() });
+        Running::start(worker.build(store, self.handler()).unwrap())
+    }
+
+    pub(crate) fn handler(&self) -> impl Handler + use<> {
         let gate = self.clone();
-        let handler = move |context: Context| {
+        move |context: Context| {
             gate.started.lock().unwrap().push(context.key().id().as_str().to_owned());
             let opened = gate.open.clone().cancelled_owned();
             async move {
                 opened.await;
                 Ok::<_, Failure>(bytes::Bytes::from("done"))
             }
-        };
-        let limits = Limits { handlers: 1, ..Limits::default() };
-        let worker = AmqpWorker::builder(config.build().unwrap());
-        let worker = worker.worker(WorkerConfig { lanes, limits, ..WorkerConfig::default() });
-        Running::start(worker.build(store, handler).unwrap())
+        }
     }
 
-    fn started(&self) -> Vec<String> {
+    pub(crate) fn started(&self) -> Vec<String> {
         self.started.lock().unwrap().clone()
     }
 }

@@ -29,12 +29,14 @@ mod lag;
 mod logging;
 mod login;
 mod multiple_workers;
+mod old_handlers;
 mod relay;
 mod replies;
 mod retries;
 mod slow;
 mod starvation;
 mod store_outage;
+mod takeover;
 mod topology;
 mod unreadable;
 

@@ -131,7 +131,9 @@ async fn replicas(site: &mut Site) {
 async fn ordered_replicas_without_a_shared_store(site: &mut Site) {
     // The second replica waits for three heartbeats, in case the first is its own lost connection.
     site.setup.broker.1.push_str("?heartbeat=5");
-    let (mut first, second) = (site.start(&[OrderAll]), site.start(&[OrderAll]));
+    let mut first = site.start(&[OrderAll]);
+    first.until("consuming the queue");
+    let second = site.start(&[OrderAll]);
     first.outlast_rollout();
     first.until("stop the consumers that don't share");
     first.until("x-single-active-consumer");

@@ -22,6 +22,12 @@ impl Worker {
         handovers.is_some_and(|handovers| handovers.stores_on_arrival(delivery))
     }
 
+    /// Returns whether a handler still runs, in any process, for which a delivery near its limit has had to wait.
+    pub async fn awaits_claims_near_limit(&self) -> bool {
+        let Some(handovers) = &self.shared.handover else { return false };
+        handovers.awaited_claims.is_any_live(self.flow()).await
+    }
+
     /// Returns whether any delivery waits in the worker for a retry or a duplicate.
     #[must_use]
     pub fn has_waiting_deliveries(&self) -> bool {

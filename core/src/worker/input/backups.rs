@@ -134,23 +134,26 @@ impl Backups {
     }
 
     /// Returns whether the store can hold backups, and the worker's mode uses it.
-    pub(in crate::worker) fn is_supported(&self) -> bool {
+    #[must_use]
+    pub fn is_supported(&self) -> bool {
         self.store.queue().is_some() && self.flow.mode.get().uses_store()
     }
 
     /// Counts the scope's dead letters that may be backups. This is cheap, unlike [`find`](Self::find).
-    pub(in crate::worker) async fn count_candidates(&self) -> Result<u64, StoreError> {
+    ///
+    /// # Errors
+    /// When the store failed.
+    pub async fn count_candidates(&self) -> Result<u64, StoreError> {
         let all = self.store.recent_counts().await?;
         let own = all.iter().find(|counts| counts.queue == self.flow.queue);
         Ok(own.and_then(|counts| counts.dead.get(FOREIGN).copied()).unwrap_or(0))
     }
 
     /// Returns up to `max` of the backups that any process has saved with `detail`, except for released ones.
-    pub(in crate::worker) async fn find(
-        &self,
-        detail: &str,
-        max: usize,
-    ) -> Result<HashSet<BackupId>, StoreError> {
+    ///
+    /// # Errors
+    /// When the store failed.
+    pub async fn find(&self, detail: &str, max: usize) -> Result<HashSet<BackupId>, StoreError> {
         let mut rows = self.store.rows(self.flow.queue.clone(), ListKind::Dead);
         let mut found = HashSet::new();
         while found.len() < max

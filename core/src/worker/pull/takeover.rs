@@ -22,13 +22,15 @@ use crate::worker::{Lanes, Worker};
 
 /// The pause after a fetch that has brought no redelivery.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// A graceful handover takes less than this, and is no health issue.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
 
 /// The state of a takeover. It outlasts a failed fetch, so that the wait has a limit.
 #[derive(Default)]
 pub(super) struct Takeover {
     held_back: Arrived,
-    /// When every message that others had will be due for its redelivery.
-    ends_at: Option<Duration>,
+    /// One deadline after this, every message that others had is due for its redelivery.
+    began: Option<Duration>,
 }
 
 /// Returns the source whose order the worker must keep, if its broker does not.
@@ -91,6 +93,8 @@ impl Takeover {
         subscription: &Subscription,
     ) -> Result<(), PullError> {
         let closing = consumer.shared.closing.token();
+        let issue =
+            scopeguard::guard(consumer.shared.health.issue(IssueKind::Takeover), |issue| issue.clear());
         let mut max = 1;
         while !closing.is_cancelled() {
             let missing = count_missing(consumer).await?;
@@ -102,11 +106,13 @@ impl Takeover {
                 sender.send(self.take_redeliveries());
             }
             if capacity == 0 || consumer.shared.flow.pause.is_paused() {
+                issue.clear();
                 timeout(consumer.clock(), PROBE_INTERVAL, consumer.capacity_freed.notified()).await;
                 continue;
             }
             let now = consumer.now();
-            let is_over = now >= *self.ends_at.get_or_insert(now + subscription.deadline + PROBE_INTERVAL);
+            let waited = now.saturating_sub(*self.began.get_or_insert(now));
+            let is_over = waited >= subscription.deadline + PROBE_INTERVAL;
             let count = max.min(missing).min(capacity).min(subscription.max_batch);
             let (messages, at) = request(consumer, count, Duration::ZERO, closing).await?;
             let has_more = messages.last().is_some_and(|last| is_redelivered(&last.delivery));
@@ -123,6 +129,9 @@ impl Takeover {
                      stop the queue's other readers"
                 );
                 break;
+            }
+            if waited >= REPORT_AFTER {
+                report_wait(consumer, missing, subscription.deadline);
             }
             consumer.clock().sleep(PROBE_INTERVAL).await;
         }
@@ -145,6 +154,21 @@ impl Takeover {
     fn take_redeliveries(&mut self) -> Arrived {
         self.held_back.extract_if(.., |(_, incoming)| is_redelivered(&incoming.delivery)).collect()
     }
+}
+
+/// The wait is expected after a crash, so it logs no warning. The replica stays ready, because a rolling deploy stops the
+/// other reader only then.
+fn report_wait(consumer: &Consumer, missing: usize, deadline: Duration) {
+    let queue = &consumer.queue;
+    let issue = consumer.shared.health.issue(IssueKind::Takeover);
+    if !issue.is_reported() {
+        tracing::info!(%queue, missing, limit = ?deadline, "waiting for the messages of the previous reader");
+    }
+    issue.degrade_quietly(format!(
+        "not processing {queue:?} for up to {} s, to keep its order: {missing} of its messages were delivered to \
+         another reader, and are not acknowledged. Unless that reader has crashed, stop it",
+        deadline.as_secs()
+    ));
 }
 
 fn is_redelivered(delivery: &Delivery) -> bool {

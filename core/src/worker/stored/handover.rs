@@ -16,6 +16,7 @@
 //! Invariant: A message that a partition's previous owner stores late holds its key at the new owner.
 //! Tested by `redelivery_of_a_message_that_the_old_owner_stored_late_does_not_run`.
 
+mod awaited_claims;
 mod batch;
 mod calls;
 mod capacity;
@@ -29,6 +30,7 @@ mod unsynced;
 
 use std::time::Duration;
 
+use self::awaited_claims::AwaitedClaims;
 pub(in crate::worker) use self::batch::hand_over_batch;
 use self::calls::Calls;
 pub(in crate::worker) use self::calls::MAX_CALL_LEN;
@@ -74,6 +76,7 @@ pub(in crate::worker) struct Handovers {
     looks_up_keys: bool,
     pub(in crate::worker) held: HeldKeys,
     pub(in crate::worker) capacity: Capacity,
+    pub(in crate::worker) awaited_claims: AwaitedClaims,
     calls: Calls,
     unsynced: Unsynced,
 }
@@ -116,6 +119,7 @@ impl Handovers {
             looks_up_keys: flow.is_own_loop && flow.retries.waits_in_store(),
             held: HeldKeys::default(),
             capacity: Capacity::new(flow, retries.and_then(|retries| retries.limit)),
+            awaited_claims: AwaitedClaims::default(),
             calls: Calls::default(),
             unsynced: Unsynced::default(),
         })
@@ -273,6 +277,12 @@ pub(in crate::worker) async fn hand_over(
         // The entry may come from a handover that was never confirmed. Only `Known` says that it is durable.
         let Ok(request) = handovers.request_within(item, None) else { return Ok(FinalResult::Duplicate) };
         return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
+    }
+    if why == Later::InProgress
+        && item.must_leave_broker()
+        && let Some(key) = item.message.dedup_key()
+    {
+        handovers.awaited_claims.record(key);
     }
     let cause = item.cause_of_wait(why, retry_after, Duration::ZERO);
     // An unordered message that stays at its broker blocks nothing, so it is no health issue.
