@@ -336,6 +336,30 @@ tests:
           - {labels: '{alertname="EinmalRetriesPileUp", severity="critical", scope="poison"}', value: 1}
       - {expr: *firing, eval_time: 731m, exp_samples: []}
 
+  - name: holding dead letters have their own alert, and do not count as retries
+    interval: 1m
+    input_series:
+      - {series: 'einmal_retrying{scope="holding"}', values: 23x5 0}
+      - {series: 'einmal_holding{scope="holding"}', values: 23x5 0}
+      - {series: 'einmal_retrying_oldest_seconds{scope="holding"}', values: 300x5 0}
+      - {series: 'einmal_retrying{scope="both"}', values: 27x5 0}
+      - {series: 'einmal_holding{scope="both"}', values: 23x5 0}
+      - {series: 'einmal_retrying_oldest_seconds{scope="both"}', values: 300x5 0}
+      - {series: 'einmal_stored_oldest_seconds{scope="both", reason="retry"}', values: 3x2 60x2 0}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="EinmalKeysAreHeld", severity="warning", scope="holding"}', value: 1}
+          - {labels: '{alertname="EinmalKeysAreHeld", severity="warning", scope="both"}', value: 1}
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="EinmalKeysAreHeld", severity="warning", scope="holding"}', value: 1}
+          - {labels: '{alertname="EinmalKeysAreHeld", severity="warning", scope="both"}', value: 1}
+          - {labels: '{alertname="EinmalMessagesRetry", severity="warning", scope="both"}', value: 1}
+      - {expr: *firing, eval_time: 6m, exp_samples: []}
+
   - name: stored messages alert if they lack a consumer or handlers, but not in a rollout or while they drain
     interval: 1m
     input_series:

@@ -51,12 +51,24 @@ groups:
         annotations:
           summary: "{{ $labels.scope }} dead-letters more than 5% of its messages. Find the reason with `einmal dead-letters`, fix it, then run `einmal redrive`."
 
-      # The age replaces `for`, so that this fires within a minute of the first failure.
+      # The age replaces `for`, so that this fires within a minute of the first failure. Both gauges include the holding
+      # dead letters, which have their own alert.
       - alert: EinmalMessagesRetry
-        expr: max by (scope) (einmal_retrying) and max by (scope) (einmal_retrying_oldest_seconds) >= 20
+        expr: >-
+          max by (scope) (einmal_retrying - einmal_holding or einmal_retrying) > 0
+          and max by (scope) (einmal_retrying_oldest_seconds) >= 20
+          unless (max by (scope) (einmal_holding) > 0
+          and max by (scope) (einmal_stored_oldest_seconds{reason="retry"}) < 20)
         labels: {severity: warning}
         annotations:
           summary: "Messages of {{ $labels.scope }} keep failing ({{ $value }} for now), and hold the later messages of their keys. `einmal queue retries` shows their errors and ages."
+
+      - alert: EinmalKeysAreHeld
+        expr: max by (scope) (einmal_holding) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Dead letters of {{ $labels.scope }} hold their keys ({{ $value }} for now), so the later messages of those keys wait. `einmal queue retries` prints the commands to redrive or archive them."
 
       - alert: EinmalRetriesPileUp
         expr: >-
@@ -69,7 +81,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} messages of {{ $labels.scope }} are retrying or held, the oldest for over 15 minutes. Find the error with `einmal queue retries`, and fix it before they are dead-lettered."
+          summary: "{{ $value }} messages of {{ $labels.scope }} are retrying, holding dead letters or held, the oldest for over 15 minutes. `einmal queue retries` shows their errors, and the dead letters to redrive or archive."
 
       # The workers that are still running export this on behalf of the missing consumer.
       - alert: EinmalMessagesUnattended
