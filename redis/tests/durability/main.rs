@@ -35,6 +35,7 @@ mod duplicates;
 mod expiry;
 mod failover;
 mod fast_path;
+mod handovers;
 mod helpers;
 mod hosted;
 mod keys;

@@ -6,6 +6,7 @@ mod dead_letters;
 mod delivery_limit;
 mod followed_rabbitmq;
 mod keyless;
+mod on_redis;
 mod readers;
 mod replica;
 mod rig;

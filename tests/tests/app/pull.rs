@@ -45,6 +45,7 @@ macro_rules! on_both_brokers {
 on_both_brokers! {
     first_run_of_a_plain_handler_on_sled_logs_only_its_dead_letter
     extractors_on_redis_run_once_with_the_brokers_retention
+    failed_message_leaves_its_queue_for_redis_with_everysec
     batch_handler_on_fjall_gets_each_message_once
     batch_fills_beyond_the_default_limits
     postgres_transactions_write_each_row_once
@@ -114,6 +115,23 @@ async fn extractors_on_redis_run_once_with_the_brokers_retention<B: Broker>(brok
         let record = store.get(&key).await.unwrap().unwrap();
         assert_eq!((record.expires_at.as_micros() - record.first_at.as_micros()) / 86_400_000_000, days);
     }
+}
+
+async fn failed_message_leaves_its_queue_for_redis_with_everysec<B: Broker>(broker: &B) {
+    async fn first_fails(order: Json<Order>, seen: State<Seen>) -> anyhow::Result<()> {
+        anyhow::ensure!(order.0.id > 0, "connection refused");
+        note(order, seen).await;
+        Ok(())
+    }
+    let Some((_server, store)) = crate::retries::redis_with_everysec().await else { return };
+    let (queue, seen) = (broker.queue_with("", 0..3).await, Seen::default());
+    let consumer = broker.consumer(&queue).id_at("/id");
+    let service =
+        Service::builder(store.clone()).consume(consumer, handler(first_fails).with_state(seen.clone()));
+    let running = Running::start(service);
+    broker.until_empty(&queue).await;
+    assert_eq!((crate::retries::waiting(&store).await, seen.lock().unwrap().len()), (1, 2));
+    running.stop().await.unwrap();
 }
 
 async fn batch_handler_on_fjall_gets_each_message_once(broker: &impl Broker) {

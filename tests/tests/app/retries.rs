@@ -12,7 +12,9 @@ mod shared_row;
 
 use einmal::DedupStore;
 use einmal::store::queue::Wake;
-use einmal_app::{Consumer, Kafka, KafkaTopics};
+use einmal_app::{Consumer, Kafka, KafkaTopics, store};
+use einmal_redis::RedisStore;
+use einmal_services::redis::{Flavour, Server};
 use einmal_tests::kafka::{CustomRecord, Topic};
 use einmal_tests::running::{POLL_INTERVAL, Progress};
 
@@ -53,6 +55,16 @@ async fn until_committed(topic: &Topic, count: usize) {
 pub(crate) async fn waiting(store: &impl DedupStore) -> usize {
     let queues = store.queue().unwrap().look().await.unwrap();
     queues.iter().map(|counts| counts.waiting).sum::<u64>().try_into().unwrap()
+}
+
+/// Returns a new server with its folder, and a store on it. It is Valkey, which confirms a write before its sync.
+pub(crate) async fn redis_with_everysec() -> Option<((Server, tempfile::TempDir), RedisStore)> {
+    let program = Flavour::Valkey.program_or_skip()?;
+    let folder = tempfile::tempdir().unwrap();
+    let mut server = Server::new(&program, folder.path(), &["appendfsync everysec"]).unwrap();
+    server.start().unwrap();
+    let store = store::redis(server.address()).await.unwrap();
+    Some(((server, folder), store))
 }
 
 /// Skips the delays of the waiting messages.

@@ -2,11 +2,12 @@
 
 use einmal_app::einmal::outbox::Bound;
 use einmal_app::{
-    CircuitBreaker, Delivery, DurableRetries, Lanes, OnUnknown, PauseSwitch, Policy, Position, Processor,
+    CircuitBreaker, DedupStore, Delivery, DurableRetries, Lanes, OnUnknown, PauseSwitch, Policy, Position,
+    Processor,
 };
 use einmal_services::wait::until;
 use einmal_testkit::{Fault, Method};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Behaviour, Loop, POLL_INTERVAL, Rig, SECOND};
 
@@ -234,4 +235,28 @@ async fn strict_order_waits_for_a_key_that_an_earlier_deployment_has_blocked() {
     let mut call = Box::pin(ledger.process(message(in_log(2), "k", "first")));
     timeout(60 * SECOND, &mut call).await.unwrap_err();
     tokio::join!(call, rig.assert_held(&["first"])).0.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_waits_for_the_late_sync_of_its_stored_message_and_delays_no_other_call() {
+    let rig = Rig::new(Behaviour::FailBad);
+    rig.store.local_state().unwrap().record_late_syncs();
+    let (_running, ledger) = rig.start(|payments| payments);
+    let began = Instant::now();
+    let bad = tokio::spawn(ledger.process(message(in_log(0), "k", "bad")));
+    pass(&ledger, in_log(1), "other", "good").await;
+    assert!(!bad.is_finished());
+    bad.await.unwrap().unwrap();
+    // The attempt takes one second.
+    assert_eq!(began.elapsed().as_secs(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn loop_that_waits_in_place_resumes_within_30_seconds_of_an_outage() {
+    let rig = Rig::new(Behaviour::Fail);
+    let (_running, ledger) = rig.start(|payments| payments.order_by_key().circuit_breaker(None));
+    let call = tokio::spawn(ledger.process(message(in_log(0), "k", "first")));
+    sleep(POLL_INTERVAL).await;
+    rig.fix();
+    timeout(32 * SECOND, call).await.unwrap().unwrap().unwrap();
 }

@@ -124,6 +124,7 @@ impl Ack for CheckedAck {
         for id in ids {
             world.log(format_args!("{process} settles m{id} at {partition}/{offset}"));
             checks::on_settle(&world, id);
+            crate::retries::check_sync(&world, id);
         }
         process.made_progress(&world);
         world.broker.lock().unwrap().partitions[partition].settled.insert(offset);

@@ -47,6 +47,8 @@ pub(crate) struct History {
     /// The messages whose latest run has snoozed.
     pub(crate) snoozing: BTreeSet<usize>,
     dead_letters: BTreeSet<usize>,
+    /// When each message last moved into the store.
+    pub(crate) stored_at: BTreeMap<usize, Duration>,
     /// The outbox ID under which each message was delivered.
     delivered: BTreeMap<usize, String>,
     last_outbox_progress: Duration,

@@ -75,6 +75,7 @@ async fn store_fault(
     let change = |by: i32, event: &str| {
         for process in affected.iter().filter(|process| !process.is_dead()) {
             world.log(format_args!("{name} {event} for {process}"));
+            process.reconnect();
             let (mut state, faults) = (process.state(), &process.faults);
             if state.lossy_network > 0 {
                 state.last_lossy_at = Some(world.now());

@@ -92,6 +92,15 @@ impl<T> Running<T> {
     }
 }
 
+impl Process {
+    /// Makes the worker repeat the handovers that may not be synced.
+    pub(crate) fn reconnect(&self) {
+        if let Some(local) = self.state().store.as_ref().and_then(einmal::DedupStore::local_state) {
+            local.record_connection();
+        }
+    }
+}
+
 impl fmt::Display for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "p{}", self.number)
@@ -100,12 +109,12 @@ impl fmt::Display for Process {
 
 pub(crate) fn start(world: &Arc<World>, slot: usize) {
     let number = world.history.lock().unwrap().next_process();
+    let local = LocalState::default();
+    if world.scenario.syncs_late {
+        local.record_late_syncs();
+    }
     let process = Arc::new_cyclic(|process| {
-        let connection = Hooked(Connection {
-            world: Arc::clone(world),
-            process: process.clone(),
-            local: LocalState::default(),
-        });
+        let connection = Hooked(Connection { world: Arc::clone(world), process: process.clone(), local });
         let store = FaultyStore::new(connection);
         let (faults, state) =
             (store.faults(), ProcessState { store: Some(store), ..ProcessState::default() });

@@ -107,6 +107,11 @@ impl InOrderQueue for Connection {
             let responses = world.hand_over(&requests);
             for (Handover { request, kind, .. }, response) in requests.iter().zip(&responses) {
                 world.log(format_args!("{sender} hands over {} as {kind:?}: {response:?}", request.key.id()));
+                if *response == HandoverResponse::Stored
+                    && request.key.scope().as_str() == crate::process::SCOPE
+                {
+                    world.history.lock().unwrap().stored_at.insert(checks::id_of(&request.key), world.now());
+                }
             }
             Ok(responses)
         })

@@ -1,6 +1,7 @@
 //! The runs with durable retries, in which the order of each key replaces that of a lane. These rules apply too:
 //!
-//! - A delivery without an outcome is settled only once its message is in the store's queue.
+//! - A delivery without an outcome is settled only once its message is in the store's queue. If the store syncs
+//!   late, that must have been two seconds ago.
 //! - A message is dead-lettered only if it is rejected, or has reached its deadline and then snoozes or has had five tries.
 //! - While a bug lasts, all messages complete that are not behind it, and new messages of other keys are not delayed.
 //! - Once the bug is fixed, the rest completes without a redrive.
@@ -45,6 +46,15 @@ impl Ending {
 
 pub(crate) fn is_stored(world: &World, id: usize) -> bool {
     world.has_entry(EntryId::named(&checks::key_of(id), Fence::default(), "einmal:job"))
+}
+
+/// Checks that the entry of `id`, whose delivery is being settled, has had the time to reach the disk.
+pub(crate) fn check_sync(world: &World, id: usize) {
+    let stored_at = world.history.lock().unwrap().stored_at.get(&id).copied();
+    let is_recent = stored_at.is_some_and(|at| world.now() < at + 2 * SECOND);
+    if world.scenario.syncs_late && is_recent && checks::outcome(world, id).is_none() {
+        world.violation(format!("m{id} is settled before its entry is synced"));
+    }
 }
 
 pub(crate) fn check_dead_letter(world: &World, id: usize, runs: usize, has_snoozed: bool) {

@@ -44,6 +44,8 @@ pub(crate) struct Scenario {
     pub(crate) has_expiry: bool,
     /// Whether some records are skipped: by the format if there is one, and otherwise as tombstones.
     pub(crate) has_skips: bool,
+    /// Whether the store confirms a write before its sync, so that the acks of stored messages must wait.
+    pub(crate) syncs_late: bool,
     pub(crate) inbox: Option<Inbox>,
     /// Set if the workers have durable retries.
     pub(crate) retries: Option<Ending>,
@@ -128,6 +130,7 @@ impl World {
             has_skips: seed % 19 >= 6,
             rebuilds: seed % 5 == 2,
             begins_steps_early: seed % 17 >= 6,
+            syncs_late: inbox.is_none() && retries.is_some() && seed.is_multiple_of(3),
             has_format: matches!(seed % 7, 1 | 3 | 6),
             inbox,
             retries,

@@ -4,6 +4,8 @@
 
 mod expiry;
 mod fixture;
+mod in_place;
+mod late_syncs;
 mod offload;
 mod settings;
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::jobs::{Job, Jobs};
+use einmal::outbox::Bound;
 use einmal::worker::{Adapter, Chosen, DurableRetries, Worker, WorkerBuilder, WorkerConfig};
 use einmal::{
     Clock, Context, Delivery, Failure, InvalidSetting, Position, Settings, SledConfig, SledStore,
@@ -140,7 +141,9 @@ fn worker(
         std::future::ready(charge(order, minutes_ago, is_down, &mut runs.lock().unwrap()))
     };
     // All failures of the past hour are permanent, so only the live worker has anything to retry.
-    let retries = (minutes_ago == 0).then(|| DurableRetries::default().dead_letter_holds_key(false));
+    // The limit lets messages wait in the store even if the temporary folder is not persistent.
+    let retries = DurableRetries::default().dead_letter_holds_key(false).limit(Bound::default());
+    let retries = (minutes_ago == 0).then_some(retries);
     WorkerBuilder::new(Payments, WorkerConfig::default())
         .order_by_key()
         .durable_retries(retries)

@@ -20,7 +20,10 @@ fn valid_for(scene: &Scene, id: &str, seconds: u32) -> Delivery {
 async fn waiting_message_is_dead_lettered_when_it_expires_and_releases_its_key() {
     let failures: [fn() -> Failure; 2] = [|| Failure::retry_after(MINUTE), || Failure::snooze(MINUTE)];
     for (lanes, failure) in ALL_LANES.into_iter().flat_map(|lanes| failures.map(|failure| (lanes, failure))) {
-        let holding = DurableRetries::default().dead_letter_holds_key(lanes != Lanes::None);
+        let holding = match lanes {
+            Lanes::None => DurableRetries::default(),
+            _ => DurableRetries::default().dead_letter_holds_key(true),
+        };
         for retries in [None, Some(DurableRetries::default()), Some(holding)] {
             let scene = Scene { failure, ..Scene::failing("a1") };
             let mut running = scene.start(scene.builder(lanes).durable_retries(retries));

@@ -112,3 +112,17 @@ async fn open_breaker_holds_its_messages_and_fetches_one_for_each_probe() {
     test.wait(2 * MINUTE).await;
     assert!(running.worker.summary().ran_ok > 0);
 }
+
+#[tokio::test]
+async fn stored_messages_whose_acks_wait_for_a_sync_delay_no_fetch() {
+    for lanes in ALL_LANES {
+        let test = Fixture::new();
+        test.store.local_state().unwrap().record_late_syncs();
+        test.publish("fails:600", 3);
+        test.publish("quick", 1);
+        let _running = test.start(test.builder().lanes(lanes).concurrency(1));
+        test.until(|| test.runs.count("quick-0") == 1).await;
+        assert!(test.entries(Call::Ack).len() <= 1 && test.broker.state().messages.len() >= 3, "{lanes:?}");
+        test.until_empty().await;
+    }
+}
