@@ -21,6 +21,8 @@ pub(crate) const CONFLICT_ADVICE: &str = "A conflict's ID was already used for a
     its payload, type, address or envelope differs.\n\
     If it is a resend, as with reordered fields, archive it, and choose what must match with the consumer's \
     `fingerprint` setting. If one event has several keys or topics, set `shared_across_origins`.\n\
+    If it corrects a dead letter that holds its key, archive it, and redrive that dead letter with \
+    `--replace-payload FILE`, because a new ID would run out of order.\n\
     If it is a separate event, give the consumer an ID that tells the two apart before you redrive it, or assign one \
     with `redrive --dead-letter ID --as NEW_ID`.";
 

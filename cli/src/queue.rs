@@ -70,6 +70,8 @@ enum StateArg {
     Scheduled,
     /// The job's handler is running, or the message is being delivered.
     Running,
+    /// The entry stands for a dead letter that holds its key.
+    Holding,
 }
 
 #[derive(Debug, clap::Args)]
@@ -229,6 +231,7 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
         StateArg::Waiting => EntryState::Waiting,
         StateArg::Scheduled => EntryState::Scheduled,
         StateArg::Running => EntryState::Running,
+        StateArg::Holding => EntryState::Holding,
     });
     store.operator.watch_deliveries(queue).await?;
     let content = args.ordering_key.as_deref().map(|key| ContentFilter::default().record_key(key));
@@ -264,6 +267,7 @@ async fn list_entries(global: &GlobalArgs, store: &Store, queue: &str, args: &Li
 
 pub(crate) fn state_label(entry: &QueueEntry) -> String {
     match &entry.held_by {
+        _ if entry.state == EntryState::Holding => "holding dead letter".to_owned(),
         _ if entry.cancel_requested => "cancelling".to_owned(),
         _ if entry.dead_letter_pending => "dead letter pending".to_owned(),
         Some(first) if entry.state == EntryState::Waiting => format!("held by {first}"),
@@ -276,7 +280,12 @@ fn table(entries: &[QueueEntry]) -> Table<6> {
         [
             entry.id.clone(),
             state_label(entry),
-            entry.due_at.or(entry.since).map(local_time).unwrap_or_default(),
+            entry
+                .due_at
+                .or(entry.since)
+                .filter(|_| entry.state != EntryState::Holding)
+                .map(local_time)
+                .unwrap_or_default(),
             entry.bytes.to_string(),
             text::blank_if_zero(entry.failed_attempts),
             error_heading(entry.last_error.as_deref().unwrap_or_default()).into_owned(),
@@ -319,7 +328,7 @@ async fn change(
         if let Some(error) = &entry.last_error {
             errln!("Its last error: {}", sanitize(&*error_heading(error)));
         }
-        if action != Action::Cancel || entry.can_cancel {
+        if entry.state != EntryState::Holding && (action != Action::Cancel || entry.can_cancel) {
             if action == Action::Cancel && is_only_copy(queue, entry) {
                 let [queue, id] = [queue.as_str(), id].map(text::shell_word);
                 errln!(

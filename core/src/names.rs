@@ -17,10 +17,12 @@ pub const IN_FLIGHT_BYTES: &str = "einmal_in_flight_bytes";
 pub const SINGLE_WRITES: &str = "einmal_single_writes_total";
 /// Gauge: deliveries that are waiting for their backoff, or for another delivery with the same key to finish.
 pub const WAITING: &str = "einmal_waiting";
-/// Gauge: messages that have failed, and wait in the store for their next attempt.
+/// Gauge: messages that have failed, and wait in the store for their next attempt. It includes [`HOLDING`].
 pub const RETRYING: &str = "einmal_retrying";
 /// Gauge: the age of the oldest of those messages, in seconds.
 pub const RETRYING_OLDEST: &str = "einmal_retrying_oldest_seconds";
+/// Gauge: dead letters that hold their ordering keys.
+pub const HOLDING: &str = "einmal_holding";
 /// Gauge: messages that wait in the store because their handler postponed them without an error.
 pub const POSTPONED: &str = "einmal_postponed";
 /// Gauge: messages that wait in the store behind an earlier message of their ordering key.

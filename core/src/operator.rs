@@ -44,6 +44,7 @@ pub(crate) mod doubts;
 pub(crate) mod endpoints;
 mod erase;
 mod estimate;
+pub(crate) mod exclusions;
 mod expire;
 mod grouping;
 mod groups;

@@ -19,11 +19,12 @@ const PAGE_SIZE: usize = 50;
 /// The query parameters that identify a page of the list. An action returns to that page.
 pub(crate) const PARAMS: [&str; 4] = ["queue", "group", "state", "after"];
 
-const STATES: [(Option<EntryState>, &str); 4] = [
+const STATES: [(Option<EntryState>, &str); 5] = [
     (None, "All"),
     (Some(EntryState::Waiting), "Waiting"),
     (Some(EntryState::Scheduled), "Scheduled"),
     (Some(EntryState::Running), "Running"),
+    (Some(EntryState::Holding), "Holding"),
 ];
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
@@ -33,7 +34,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let (chosen, _) = STATES
         .into_iter()
         .find(|(state, _)| state.map(EntryState::as_str) == query.get("state"))
-        .ok_or_else(|| Problem::invalid("The state must be waiting, scheduled or running."))?;
+        .ok_or_else(|| Problem::invalid("The state must be waiting, scheduled, running or holding."))?;
     context.operator().watch_deliveries(queue).await?;
     let group = query.get("group");
     let retries = context.operator().retries(queue).await?;
@@ -83,7 +84,8 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         }
         p.quiet {
             "A waiting message is due, or held behind an earlier message of its key. "
-            "A scheduled message is delayed, or waits for its next attempt."
+            "A scheduled message is delayed, or waits for its next attempt. "
+            "A holding dead letter blocks its key until it is redriven or archived."
         }
     };
     Ok(context.page("Queue", "queues", &body))
@@ -103,6 +105,7 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
         }
         EntryState::Scheduled => ("", entry.due_at.map(|at| html! { "due " (relative_time(at, now)) })),
         EntryState::Running => ("busy", None),
+        EntryState::Holding => return badge("warn", "holding dead letter"),
     };
     html! {
         (badge(tone, entry.state.as_str()))

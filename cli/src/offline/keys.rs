@@ -159,7 +159,8 @@ async fn suggest_redrive(directory: &Path, store: &impl DedupStore, key: &DedupK
             [&*directory.to_string_lossy(), key.scope().as_str(), key.id().as_str()].map(shell_word);
         errln!(
             "This does not run the failed message. If the store has its dead letter, redrive it:\n  \
-             einmal --store {directory} redrive --scope {scope} --id {id}"
+             einmal --store {directory} redrive --scope {scope} --id {id}\n\
+             If it has made a job through `on_dead_letter`, that needs --include-hooked."
         );
     }
 }

@@ -33,7 +33,9 @@ pub(super) async fn list(global: &GlobalArgs, store: &Store, queue: Option<&str>
             has_asked = true;
             retries = store.operator.retries(queue).await?;
         }
-        all.extend(Some(retries).filter(|retries| !retries.groups.is_empty() || retries.counts.ready > 0));
+        if !retries.groups.is_empty() || retries.counts.ready + retries.counts.holding > 0 {
+            all.push(retries);
+        }
     }
     if global.json {
         json(&all)?;
@@ -136,12 +138,16 @@ pub(super) async fn change(
         errln!("Nothing was changed: {}.", one_at_a_time(&queue));
     } else if skipped > 0 {
         errln!(
-            "Skipped, because they were running or had ended: {skipped}. Repeat the command if they fail again. \
-             If a dead letter holds its key, redrive or archive it instead."
+            "Skipped, because they were running or had ended: {skipped}. Repeat the command if they fail again."
         );
     } else if changed == 0 {
         explain_no_match(store, &queue).await?;
         errln!("List the groups:  einmal queue retries");
+    }
+    if counts.holding > 0 && id.is_none() {
+        errln!(
+            "Holding dead letters were not changed. Redrive or archive them, as `einmal queue retries` shows."
+        );
     }
     if is_destination && !is_refused {
         explain_relay_pause();

@@ -38,6 +38,7 @@ kinds! {
         Retries = "retries",
         RetryQueue = "retry queue",
         Retrying = "retrying",
+        HeldKeys = "held keys",
         Failures = "failures",
         FailingHandler = "failing handler",
         BlockedPartitions = "blocked partitions",

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 
+use super::exclusions::Exclusions;
 use super::keys::{REFUSED_CLAIMED, REFUSED_PENDING};
-use super::redrive::candidate::has_expired;
 use super::steps::unless_damaged;
 use super::waiting_ids::retention_of_force;
 use super::{
@@ -97,19 +97,7 @@ pub async fn remove_old_doubts(
             for &number in batch {
                 let Some(row) = rows.seek(number).await? else { continue };
                 let (dead_letter, _) = operator.decode_row(queue, &row);
-                let is_expired =
-                    |delivery| has_expired(delivery, dead_letter.error.as_deref(), operator.now());
-                if !options.include_expired && dead_letter.delivery.as_ref().is_some_and(is_expired) {
-                    continue;
-                }
-                let is_hooked = |delivery| {
-                    crate::dead_letter::hook::is_marked(
-                        delivery,
-                        Some(&dead_letter.id),
-                        dead_letter.error.as_deref(),
-                    )
-                };
-                if !options.include_hooked && dead_letter.delivery.as_ref().is_some_and(is_hooked) {
+                if Exclusions::new(&dead_letter, operator.now()).apply_to(options) {
                     continue;
                 }
                 // Only its key and ID are needed, and a payload can be large.

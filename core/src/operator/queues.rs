@@ -3,6 +3,7 @@
 mod blocked;
 mod change;
 pub(crate) mod content;
+mod counts;
 pub(crate) mod deliveries;
 mod detach;
 mod erase;
@@ -27,9 +28,10 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::blocked::Block;
+pub use self::counts::RetryCounts;
 use self::inspect::{Inspected, Kind};
 pub use self::locate::StoredMessage;
-pub use self::retries::{Retries, RetryCounts, RetryGroup};
+pub use self::retries::{Retries, RetryGroup};
 pub use self::retry_actions::{ChangedRetries, RetryAction};
 use super::{Operator, Result, join_calls};
 use crate::claim::Fence;
@@ -61,6 +63,9 @@ pub enum EntryState {
     Scheduled,
     /// A handler is running the job, or a relay [reports](Operator::watch_deliveries) that it is delivering the message.
     Running,
+    /// The entry stands for a dead letter that [holds its key](crate::worker::DurableRetries::dead_letter_holds_key). It
+    /// never becomes due.
+    Holding,
 }
 
 impl EntryState {
@@ -71,6 +76,7 @@ impl EntryState {
             Self::Waiting => "waiting",
             Self::Scheduled => "scheduled",
             Self::Running => "running",
+            Self::Holding => "holding",
         }
     }
 }

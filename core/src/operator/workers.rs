@@ -90,6 +90,7 @@ pub struct Report {
     #[serde(default)]
     pub lag_is_shared: bool,
     /// The messages that wait in the store, if some have waited for a while. All workers of a scope count the same.
+    #[serde(default, deserialize_with = "RetryCounts::from_report")]
     pub retries: Option<RetryCounts>,
     /// The age of this report.
     #[serde(default)]

@@ -14,7 +14,7 @@ use crate::error::StoreError;
 use crate::flow::outcome::retries::placeholder::CHECK_INTERVAL;
 use crate::health::QueueIssueKind;
 use crate::operator::Operator;
-use crate::operator::queues::holders::{HOLDER_ADVICE, HolderLog};
+use crate::operator::queues::holders::{HolderLog, holder_advice};
 use crate::operator::queues::outbox_holds::{BlockedKeys, HolderIds};
 use crate::store::queue::Counts;
 
@@ -116,12 +116,15 @@ pub(super) async fn watch(
         }
         let result = watcher.check(&counts).await;
         let destination = target.queue.as_str();
+        let advice = || holder_advice(target.policy.dead_letter_holds_key);
         match &result {
             Ok(0) => issue.clear(),
-            Ok(1) => issue
-                .degrade_quietly(format!("1 dead letter of {destination:?} holds its key; {HOLDER_ADVICE}")),
+            Ok(1) => {
+                issue.degrade_quietly(format!("1 dead letter of {destination:?} holds its key; {}", advice()))
+            }
             Ok(count) => issue.degrade_quietly(format!(
-                "{count} dead letters of {destination:?} hold their keys; {HOLDER_ADVICE}"
+                "{count} dead letters of {destination:?} hold their keys; {}",
+                advice()
             )),
             Err(error) => {
                 // A check that keeps failing must not hide a stall.
@@ -149,7 +152,7 @@ impl Watcher<'_> {
         let held = operator.release_resolved_keys(&target.queue, blocked.placeholders, holder_ids).await?;
         if held > 0 {
             let retries = operator.sample_retries(std::slice::from_ref(counts), &target.queue).await?;
-            log.update(&retries, context.clock.monotonic());
+            log.update(&retries, /* has_hook */ false, context.clock.monotonic());
         }
         Ok(held)
     }

@@ -57,7 +57,7 @@ pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Markup {
             @if let Some(retries) = reports.iter().find_map(|one| one.retries.as_ref()) {
                 .notice.warn data-alert="retrying" {
                     p { strong { "Messages of " (short_text(scope.as_str())) " wait in the store:" } " " (retries.to_string()) "." }
-                    a.button href=(Params::new("queue", &retries.queue).link("queue")) { "See the retries" }
+                    a.button href=(Params::new("queue", &retries.queue).link("queue")) { @if retries.retrying > 0 { "See the retries" } @else { "See the queue" } }
                 }
             }
             @if let Some(breaker) = reports.iter().filter_map(|one| one.breaker.as_ref()).min_by_key(|one| one.since) {

@@ -32,12 +32,12 @@ pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: 
     };
     let headings = ["Error", "#Messages", "#Held", "#Oldest", "#Next attempt", "#Actions"];
     html! {
-        @if !groups.is_empty() || counts.ready > 0 {
+        @if !groups.is_empty() || counts.ready + counts.holding > 0 {
             section.card #retries {
                 .heading { h2 { "Retries by error" } span.quiet { (counts.to_string()) } }
                 @if let Some(remedy) = stranded_remedy(counts) { p { "What to do: " (remedy) "." } }
                 @for holder in describe_holders(retries) { p { (long_text(holder)) } }
-                (table(headings, groups.iter().take(MAX_GROUPS).map(row), "None of these messages has failed."))
+                (table(headings, groups.iter().take(MAX_GROUPS).map(row), "None of these messages waits for a retry."))
                 @if groups.len() > MAX_GROUPS { p.quiet { "These are the largest of " (number(groups.len() as u64)) " groups." } }
                 @if counts.is_estimate { p.quiet { "The numbers come from a sample, which can miss a rare error." } }
             }

@@ -16,7 +16,8 @@ use crate::outcome::{FailReason, Outcome};
 
 const CONFLICT_REMEDY: &str = "its payload, type, address or envelope differs. Separate events need separate IDs. If it \
     is a resend, as with reordered fields, choose what must match with the consumer's `fingerprint` setting. If one \
-    event has several keys or topics, set `shared_across_origins`";
+    event has several keys or topics, set `shared_across_origins`. If it corrects a dead letter that holds its key, \
+    redrive that one with `--replace-payload`";
 
 /// Returns the likely cause of a conflict and its fix, if the consumer's topics may use the same IDs.
 pub(in crate::flow) fn conflict_advice(flow: &Flow) -> Option<&'static str> {

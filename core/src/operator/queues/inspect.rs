@@ -164,10 +164,12 @@ impl Operator {
             ),
             None => (None, None),
         };
-        let Progress { state, delay } = record.as_ref().map_or_else(
-            || Progress::without_record(&stored, in_flight),
-            |record| Progress::with_record(&stored, record, held_by.is_some(), store_time),
-        );
+        let Progress { state, delay } = match &record {
+            // Its delay is only that of the next check for its dead letter.
+            _ if stored.is_placeholder() => Progress { state: EntryState::Holding, delay: Duration::ZERO },
+            Some(record) => Progress::with_record(&stored, record, held_by.is_some(), store_time),
+            None => Progress::without_record(&stored, in_flight),
+        };
         let kind = Kind::new(queue, &stored, note.is_some());
         let cancel_requested = note.is_some_and(|note| note.cancel);
         let is_changeable = kind != Kind::Placeholder && state != EntryState::Running;

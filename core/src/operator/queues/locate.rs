@@ -226,7 +226,13 @@ impl Operator {
             key.is_some_and(|key| key.id() == id && scope.is_none_or(|scope| scope == key.scope()))
         };
         if let Some(first) = self.find_first(queue, scope, id.as_str(), is_wanted).await? {
-            return Ok(Search::Found(Box::new(first)));
+            // A redriven message has the ID of its placeholder, and the operator means the message.
+            let is_message = |stored: &StoredEntry| is_wanted(stored) && !stored.is_placeholder();
+            let redriven = match first.is_placeholder() {
+                true => self.find_first(queue, scope, id.as_str(), is_message).await?,
+                false => None,
+            };
+            return Ok(Search::Found(Box::new(redriven.unwrap_or(first))));
         }
         let mut cursor = None;
         while limit.entries > 0 && limit.bytes > 0 {
@@ -295,10 +301,10 @@ impl Operator {
             |stored: &StoredEntry| id.is_some_and(|id| id.as_bytes() == stored.listed.id.as_bytes());
         // Only a queue of jobs has several scopes, which can use the same ID.
         let has_unique_id = |stored: &StoredEntry| is_consumer_queue(queue) || stored.key.is_none();
-        // A redriven outbox message has the ID of its placeholder, and the operator means the message.
+        // A redriven message has the ID of its placeholder, and the operator means the message.
         let is_certain = |stored: &StoredEntry| {
-            (has_handle(stored) || has_unique_id(stored) && stored.id() == name)
-                && !stored.is_outbox_placeholder()
+            has_handle(stored) && !stored.is_outbox_placeholder()
+                || has_unique_id(stored) && stored.id() == name && !stored.is_placeholder()
         };
         let mut found = None;
         if let Some(order) = hint.and_then(|hint| hint.strip_prefix('k')?.parse().ok()) {
@@ -320,8 +326,7 @@ impl Operator {
                 }
                 // A job can be sent through the outbox twice, and the operator means the one that is retrying.
                 let is_better = |first: &StoredEntry| {
-                    !stored.is_outbox_placeholder()
-                        && (first.is_outbox_placeholder() || !first.awaits_retry())
+                    !stored.is_placeholder() && (first.is_placeholder() || !first.awaits_retry())
                 };
                 if found.as_ref().is_none_or(is_better) {
                     found = Some(stored);

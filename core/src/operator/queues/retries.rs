@@ -4,17 +4,16 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use super::blocked::BlockedScan;
 use super::holders::Holder;
 use super::subscriptions::{StoredSource, mark};
 use super::waits::{Head, Reason, Sample};
-use super::{EntryPage, StoredEntry, invalid_cursor, user_queue};
+use super::{EntryPage, RetryCounts, StoredEntry, invalid_cursor, user_queue};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::id::Scope;
@@ -30,97 +29,6 @@ const WORKER_EXPECTED_AFTER: Duration = Duration::from_secs(5);
 const MAX_NAMED: usize = 3;
 /// How many entries are read to learn about those whose keys are not blocked.
 const UNBLOCKED_SAMPLE: usize = 64;
-
-/// The messages of one queue that wait in the store. `Display` gives their numbers and ages, and what they wait for.
-///
-/// In a consumer's queue, each message is either retrying, postponed, held or ready.
-// Workers of all versions exchange this in their reports, so a new field needs a default.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct RetryCounts {
-    /// The queue's name.
-    pub queue: String,
-    /// The number of messages whose last attempt failed, including dead letters that hold their keys.
-    pub retrying: u64,
-    /// The number of messages that their handler has postponed without an error.
-    pub postponed: u64,
-    /// The number of messages that wait behind a retrying or postponed message of their key. For jobs, it can be too low.
-    pub held: u64,
-    /// The age of the oldest retrying message.
-    pub oldest_seconds: Option<f64>,
-    /// Whether the queue has so many blocked keys that these values come from a sample.
-    pub is_estimate: bool,
-    /// The number of a consumer's messages that have not failed and may run, but have not finished. Jobs count
-    /// only while their queue has no worker, and then even if they are scheduled for later.
-    #[serde(default)]
-    pub ready: u64,
-    /// How many of the retrying messages are dead letters that hold their keys.
-    #[serde(default)]
-    pub(crate) dead_letters: u64,
-    pub(crate) ready_oldest_seconds: Option<f64>,
-    pub(crate) postponed_oldest_seconds: Option<f64>,
-    /// How many of the retrying and postponed messages have reached the end of their delay.
-    #[serde(default)]
-    pub(crate) due: u64,
-    /// What the ready and due messages wait for.
-    #[serde(default)]
-    pub(crate) waits_for: Reason,
-    /// How many of all messages are from a topic or queue that no worker consumes.
-    #[serde(default)]
-    pub(crate) unsubscribed: u64,
-    /// Reports leave these out, because a NATS subject can name a customer.
-    #[serde(skip)]
-    unsubscribed_sources: Vec<String>,
-    /// Whether a relay reads the queue instead of a worker. Reports never cover such a queue.
-    #[serde(skip)]
-    pub(super) is_destination: bool,
-}
-
-impl RetryCounts {
-    pub(crate) const fn total(&self) -> u64 {
-        self.retrying + self.postponed + self.held + self.ready
-    }
-}
-
-impl fmt::Display for RetryCounts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let oldest = |seconds: Option<f64>| match seconds {
-            Some(seconds @ ..600.0) => format!(" (the oldest for {} s)", seconds.floor()),
-            Some(seconds) => format!(" (the oldest for {} min)", (seconds / 60.0).floor()),
-            None => String::new(),
-        };
-        let about = if self.is_estimate { "about " } else { "" };
-        write!(f, "{about}{} retrying{}", self.retrying, oldest(self.oldest_seconds))?;
-        if self.postponed > 0 {
-            write!(f, ", {} postponed{}", self.postponed, oldest(self.postponed_oldest_seconds))?;
-        }
-        write!(f, ", {} held", self.held)?;
-        if self.ready > 0 {
-            write!(f, ", {} ready{}", self.ready, oldest(self.ready_oldest_seconds))?;
-        }
-        match self.dead_letters {
-            0 => {}
-            1 => f.write_str("; 1 dead letter holds its key")?,
-            count => write!(f, "; {count} dead letters hold their keys")?,
-        }
-        if self.unsubscribed > 0 {
-            write!(f, "; {} wait for a subscription", self.unsubscribed)?;
-            for (index, source) in self.unsubscribed_sources.iter().enumerate() {
-                write!(f, " {} {source:?}", if index == 0 { "to" } else { "or" })?;
-            }
-        }
-        match (self.waits_for.obstacle(), self.ready.saturating_add(self.due)) {
-            (Some(_), _) if self.is_destination => f.write_str("; all wait for a relay"),
-            (None, count @ 1..) if self.is_destination => write!(f, "; {count} due"),
-            (Some(obstacle), _) => write!(f, "; all wait for {obstacle}"),
-            (None, 1) if self.unsubscribed == 0 => f.write_str("; 1 is running or waits for a handler"),
-            (None, count @ 2..) if self.unsubscribed == 0 => {
-                write!(f, "; {count} are running or wait for a handler")
-            }
-            _ => Ok(()),
-        }
-    }
-}
 
 /// The retrying messages of a queue whose errors have the same cause, or its postponed messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -155,13 +63,16 @@ pub struct Retries {
     /// The totals. If they are an estimate, so are the groups, and a rare error can be missing.
     #[serde(flatten)]
     pub counts: RetryCounts,
-    /// The groups, the largest first.
+    /// The groups, the largest first. Holding dead letters are in no group.
     pub groups: Vec<RetryGroup>,
     /// The age of the oldest first entry of any blocked key.
     #[serde(skip)]
     pub(crate) oldest_blocked: Duration,
     #[serde(skip)]
     pub(crate) sources: BTreeMap<Arc<str>, StoredSource>,
+    /// How many of the held messages wait behind a dead letter.
+    #[serde(skip)]
+    pub(crate) held_by_dead_letters: u64,
     /// The dead letters that hold the most messages.
     #[serde(skip)]
     pub(crate) holders: Vec<Holder>,
@@ -178,7 +89,8 @@ pub struct Retries {
 impl Retries {
     /// Returns the number of messages that more handlers could run now.
     pub(crate) fn runnable(&self) -> u64 {
-        let others = [Reason::Retry, Reason::Postponed, Reason::EarlierMessage, Reason::Subscription];
+        let others =
+            [Reason::Retry, Reason::Postponed, Reason::Holding, Reason::EarlierMessage, Reason::Subscription];
         self.counts
             .total()
             .saturating_sub(others.into_iter().map(|reason| self.sample.waiting_for(reason).0).sum())
@@ -205,7 +117,8 @@ impl Retries {
     /// Adds the first entry of a blocked key. `error` is that of its group, if it has one.
     fn add_head(&mut self, entry: &StoredEntry, error: Option<&Option<String>>, unsubscribed: &[u64]) {
         let Some(block) = entry.block else { return };
-        let was_tried = error.is_some();
+        let is_placeholder = entry.is_placeholder();
+        let was_tried = error.is_some() || is_placeholder;
         let followers = block.followers;
         let mut is_unsubscribed = false;
         if let Some(name) = &entry.source {
@@ -217,7 +130,8 @@ impl Retries {
         }
         let reason = match error {
             _ if is_unsubscribed => Reason::Subscription,
-            _ if block.delay.is_zero() && !entry.is_placeholder() => Reason::Handler,
+            _ if is_placeholder => Reason::Holding,
+            _ if block.delay.is_zero() => Reason::Handler,
             Some(Some(_)) => Reason::Retry,
             Some(None) => Reason::Postponed,
             None => Reason::Handler,
@@ -225,12 +139,12 @@ impl Retries {
         if reason == Reason::Handler && error == Some(&None) {
             self.due_postponed.push(mark(&entry.listed));
         }
-        self.sample.heads.push(Head { reason, was_tried, followers, age: entry.listed.age });
+        self.sample.heads.push(Head { reason, was_tried, is_placeholder, followers, age: entry.listed.age });
     }
 
     /// Derives the totals from the sample, and scales the groups to them.
     fn add_up(&mut self, stored: &Counts, now: Timestamp) {
-        let Self { counts, groups, sample, sources, oldest_blocked, .. } = self;
+        let Self { counts, groups, sample, sources, oldest_blocked, held_by_dead_letters, .. } = self;
         let total = |has_error| {
             let groups = groups.iter().filter(|group| group.error.is_some() == has_error);
             let oldest = groups.clone().map(|group| now.since(group.since)).max();
@@ -238,13 +152,16 @@ impl Retries {
         };
         (counts.retrying, counts.oldest_seconds) = total(true);
         (counts.postponed, counts.postponed_oldest_seconds) = total(false);
-        counts.dead_letters = sample.scale(counts.dead_letters);
+        counts.holding = sample.keys(&|head| head.is_placeholder);
+        counts.holding_oldest_seconds =
+            sample.oldest(&|head| head.is_placeholder).map(|age| age.as_secs_f64());
+        *held_by_dead_letters = sample.followers(&|head| head.is_placeholder);
         counts.held = sample.followers(&|head| head.was_tried);
         counts.due = sample.keys(&|head| head.was_tried && head.reason == Reason::Handler);
         *oldest_blocked = sample.oldest(&|head| head.was_tried).unwrap_or_default();
         if sample.is_consumer {
             counts.ready = stored.waiting.saturating_sub(counts.total());
-            let oldest = if groups.is_empty() { stored.oldest } else { None };
+            let oldest = if groups.is_empty() && counts.holding == 0 { stored.oldest } else { None };
             let oldest = sample.oldest(&|head| !head.was_tried).max(oldest).filter(|_| counts.ready > 0);
             counts.ready_oldest_seconds = oldest.map(|age| age.as_secs_f64());
         }
@@ -258,10 +175,10 @@ impl Retries {
                 (sample.scale(group.count), sample.scale(group.held).min(counts.held));
         }
         if let [only] = &mut groups[..] {
-            only.held = counts.held;
+            only.held = counts.held.saturating_sub(*held_by_dead_letters);
         }
-        if let ([only], 1) = (&mut self.holders[..], counts.retrying + counts.postponed) {
-            only.followers = counts.held;
+        if let ([only], 1) = (&mut self.holders[..], counts.holding) {
+            only.followers = *held_by_dead_letters;
         }
     }
 }
@@ -288,7 +205,7 @@ impl StoredEntry {
 
     /// Returns the ID and the error of the entry's group, if it waits for a retry.
     pub(super) fn group(&self, queue: &QueueName) -> Option<(String, Option<String>)> {
-        let history = self.awaits_retry().then_some(&self.listed.history)?;
+        let history = (self.awaits_retry() && !self.is_placeholder()).then_some(&self.listed.history)?;
         let error = history.last_error.as_deref().or((history.postponed == 0).then_some("unknown error"));
         let pattern = Pattern::without_names(error.unwrap_or_default(), &self.carried_names);
         let id = pattern.group_id(queue.as_str(), if error.is_some() { "retrying" } else { "postponed" });
@@ -328,6 +245,7 @@ impl Operator {
         let all = self.store.all_counts().await?;
         let scan = BlockedScan::for_query(self, &queue, None);
         let mut retries = self.summarize(&all, &queue, scan, |_| true).await?;
+        self.inspect_holders(&mut retries).await;
         if retries.counts.total() > 0 && !retries.counts.is_destination {
             // Only the workers know their modes, pause switches and circuit breakers.
             let mut reports = self.live_reports().await?;
@@ -347,7 +265,7 @@ impl Operator {
         all: &[Counts],
         queue: &QueueName,
     ) -> Result<Retries, StoreError> {
-        let is_counted = |entry: &StoredEntry| entry.key.is_some() || entry.is_placeholder();
+        let is_counted = |entry: &StoredEntry| entry.key.is_some();
         self.summarize(all, queue, BlockedScan::for_report(self, queue), is_counted).await
     }
 
@@ -368,12 +286,14 @@ impl Operator {
         while let Some(page) = scan.next().await? {
             for entry in page {
                 let group = entry.group(queue).filter(|_| is_counted(&entry));
-                retries.counts.is_destination |= group.is_some() && entry.is_for_destination();
+                retries.counts.is_destination |=
+                    (group.is_some() || entry.is_placeholder()) && entry.is_for_destination();
                 retries.add_head(&entry, group.as_ref().map(|(_, error)| error), &unsubscribed);
-                let (Some((id, error)), Some(block)) = (group, entry.block) else { continue };
+                let Some(block) = entry.block else { continue };
                 if let Some(key) = entry.holder_key(queue) {
-                    retries.add_holder(Holder { key, followers: block.followers });
+                    retries.add_holder(key, block.followers);
                 }
+                let Some((id, error)) = group else { continue };
                 let since = self.now_minus(entry.listed.age);
                 let due_at = self.now().after(block.delay);
                 // If only one host or tenant fails, the group names it.

@@ -13,6 +13,7 @@ const MAX_COUNTED_FOLLOWERS: u64 = 100;
 pub(crate) enum Reason {
     Retry,
     Postponed,
+    Holding,
     EarlierMessage,
     Subscription,
     Pause,
@@ -26,9 +27,10 @@ pub(crate) enum Reason {
 
 impl Reason {
     /// Each reason with its metric label.
-    pub(crate) const LABELS: [(Self, &str); 9] = [
+    pub(crate) const LABELS: [(Self, &str); 10] = [
         (Self::Retry, "retry"),
         (Self::Postponed, "postponed"),
+        (Self::Holding, "holding"),
         (Self::EarlierMessage, "earlier_message"),
         (Self::Subscription, "subscription"),
         (Self::Pause, "pause"),
@@ -67,10 +69,12 @@ impl Reason {
 /// The first entry of a blocked key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Head {
-    /// `Retry`, `Postponed`, `Subscription` or `Handler`.
+    /// `Retry`, `Postponed`, `Holding`, `Subscription` or `Handler`.
     pub(super) reason: Reason,
     /// Whether it has failed or was postponed, so that its followers are held.
     pub(super) was_tried: bool,
+    /// Whether it stands for a holding dead letter.
+    pub(super) is_placeholder: bool,
     pub(super) followers: u64,
     pub(super) age: Duration,
 }

@@ -2,9 +2,10 @@
 
 use serde::Serialize;
 
-use super::candidate::{RedriveDecision, decide_operation, has_expired};
+use super::candidate::{RedriveDecision, decide_operation};
 use crate::claim::{Phase, Record};
-use crate::dead_letter::{hook, operation_id};
+use crate::dead_letter::operation_id;
+use crate::operator::exclusions::Exclusions;
 use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection};
 use crate::queue_format::{entry_id, sent_entry_id};
 
@@ -70,7 +71,8 @@ impl Redrivability {
             Self::NeedsId => {
                 "This message's ID is missing or used by a different message. If it is a duplicate or is invalid, archive \
                  it. Otherwise assign an ID, or, if the worker's ID setting is wrong, fix it and redrive the message. \
-                 The worker's `fingerprint` setting decides in what a duplicate may differ."
+                 The worker's `fingerprint` setting decides in what a duplicate may differ. To correct a dead letter that \
+                 holds its key, redrive that one with `--replace-payload`, because a new ID would run out of order."
             }
             Self::IdReused => {
                 "This message's ID has been completed since, possibly by a different message. A redrive compares \
@@ -145,16 +147,10 @@ impl Operator {
     /// When the store fails.
     pub async fn redrivability(&self, dead_letter: &DeadLetterInfo) -> Result<Redrivability> {
         let record = self.records(dead_letter.key.iter().collect()).await?.pop().flatten();
-        let is_expired = |delivery| has_expired(delivery, dead_letter.error.as_deref(), self.now());
-        let is_hooked =
-            |delivery| hook::is_marked(delivery, Some(&dead_letter.id), dead_letter.error.as_deref());
+        let exclusions = Exclusions::new(dead_letter, self.now());
         Ok(match Redrivability::new(dead_letter, record.as_ref()) {
-            Redrivability::Ready if dead_letter.delivery.as_ref().is_some_and(is_hooked) => {
-                Redrivability::Hooked
-            }
-            Redrivability::Ready if dead_letter.delivery.as_ref().is_some_and(is_expired) => {
-                Redrivability::Expired
-            }
+            Redrivability::Ready if exclusions.is_hooked => Redrivability::Hooked,
+            Redrivability::Ready if exclusions.is_expired => Redrivability::Expired,
             state => state,
         })
     }

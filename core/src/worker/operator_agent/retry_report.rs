@@ -9,9 +9,8 @@ use super::OperatorAgent;
 use super::stored_gauges::StoredGauges;
 use super::unattended::{SubscriptionWatch, UnattendedQueues};
 use crate::clock::{Timestamp, format_utc};
-use crate::flow::outcome::retries::placeholder;
 use crate::health::{IssueKind, IssueText};
-use crate::operator::queues::holders::{HOLDER_ADVICE, HolderLog};
+use crate::operator::queues::holders::{HolderLog, holder_advice};
 use crate::operator::queues::release::HeldKeySearch;
 use crate::operator::queues::shell_word;
 use crate::operator::queues::stranded::stranded_remedy;
@@ -82,8 +81,9 @@ impl OperatorAgent<'_> {
                 share.update(retries.counts.held, self.shared.counters.summary(Default::default()));
                 gauges.export(&retries);
                 // A duplicate of an archived dead letter holds its key for a moment too.
-                if is_old(retries.counts.oldest_seconds) {
-                    holder_log.update(&retries, self.shared.flow.clock.monotonic());
+                if is_old(retries.counts.holding_oldest_seconds) {
+                    let has_hook = self.shared.flow.dead_letter_hook.is_some();
+                    holder_log.update(&retries, has_hook, self.shared.flow.clock.monotonic());
                 }
                 let advice = self.overtake_advice(&mut search, &retries, share.is_majority).await;
                 let overdue = due_since.update(&retries.due_postponed, self.shared.flow.clock.monotonic());
@@ -127,7 +127,6 @@ impl OperatorAgent<'_> {
     ) {
         let counts = &retries.counts;
         let advice = [
-            (counts.dead_letters > 0 && is_old(counts.oldest_seconds)).then(|| HOLDER_ADVICE.to_owned()),
             stranded_remedy(counts),
             self.capacity_advice(retries, overdue),
             empty_key_advice(retries),
@@ -148,7 +147,20 @@ impl OperatorAgent<'_> {
             advice.into_iter().flatten().fold(start, |reason, advice| reason.then("; ").then(advice))
         });
         self.shared.health.issue(IssueKind::Retrying).set_degraded(reason);
-        self.retries.send_replace(is_issue.then(|| counts.clone()));
+        let held_keys = self.describe_held_keys(retries);
+        self.retries.send_replace((is_issue || held_keys.is_some()).then(|| counts.clone()));
+        self.shared.health.issue(IssueKind::HeldKeys).set_degraded(held_keys);
+    }
+
+    fn describe_held_keys(&self, Retries { counts, held_by_dead_letters, .. }: &Retries) -> Option<String> {
+        is_old(counts.holding_oldest_seconds).then(|| {
+            let about = if counts.is_estimate { "about " } else { "" };
+            format!(
+                "messages wait in the store for an operator: {about}{}, {held_by_dead_letters} held; {}",
+                counts.describe_holding(),
+                holder_advice(self.shared.flow.dead_letter_holds_key())
+            )
+        })
     }
 
     fn capacity_advice(&self, retries: &Retries, overdue: usize) -> Option<String> {
@@ -172,8 +184,7 @@ impl OperatorAgent<'_> {
 /// Names the most common error, unless no message can be tried, so that the error may be long gone. An operator often
 /// pauses because of the error, so it then stays, with the time of the pause.
 fn common_error(Retries { counts, groups, .. }: &Retries, paused_at: Option<Timestamp>) -> Option<String> {
-    let mut errors = groups.iter().filter_map(|group| group.error.as_deref());
-    let error = errors.find(|error| *error != placeholder::MARK)?;
+    let error = groups.iter().find_map(|group| group.error.as_deref())?;
     if let Some(at) = paused_at {
         return Some(format!("; before the pause at {}, the most common error was: {error}", format_utc(at)));
     }

@@ -44,9 +44,14 @@ impl<'a> StoredGauges<'a> {
         let scope = || flow.client.scope_label.clone();
         let queue = || flow.queue.label();
         let gauge = |name| metrics::gauge!(name, "scope" => scope(), "destination" => queue());
-        let RetryCounts { retrying, postponed, held, oldest_seconds, .. } = retries.counts;
-        gauge(names::RETRYING).set(retrying as f64);
-        gauge(names::RETRYING_OLDEST).set(oldest_seconds.unwrap_or_default());
+        let RetryCounts {
+            retrying, postponed, holding, held, oldest_seconds, holding_oldest_seconds, ..
+        } = retries.counts;
+        // Users' alerts add this gauge to that of the held messages, so it includes the holding dead letters.
+        gauge(names::RETRYING).set((retrying + holding) as f64);
+        let oldest = oldest_seconds.unwrap_or_default().max(holding_oldest_seconds.unwrap_or_default());
+        gauge(names::RETRYING_OLDEST).set(oldest);
+        gauge(names::HOLDING).set(holding as f64);
         gauge(names::POSTPONED).set(postponed as f64);
         gauge(names::HELD).set(held as f64);
         gauge(names::BLOCKED_OLDEST).set(retries.oldest_blocked);

@@ -236,8 +236,7 @@ pub(super) async fn error_is_found_and_fixed(shop: &mut Deployment, cell: Cell) 
     if cell == Cell::Store {
         assert_reported(shop, 0, "einmal queue retries").await;
         let retries = shop.operator.retries(&shop.queue().await).await.unwrap();
-        let mut errors = BTreeSet::from_iter(retries.groups.into_iter().filter_map(|group| group.error));
-        errors.retain(|error| !(shop.source.asks_for_order() && error.contains("holds this key")));
+        let errors = BTreeSet::from_iter(retries.groups.into_iter().filter_map(|group| group.error));
         assert!(errors.len() == 1 && errors.iter().all(|error| error.contains(ERROR)), "{errors:?}");
         shop.soon("the dead letter", async || shop.dead_letters().await.len() == 1).await;
         let mut history = shop.operator.history(&shop.key(&DEAD_LETTER.to_string())).await.unwrap();
