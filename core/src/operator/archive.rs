@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::audit::groups::Covered;
 use super::{Actor, DeadLetterInfo, Operator, Result, Selection, Task, join_calls};
@@ -143,8 +142,7 @@ impl Operator {
                     done += 1;
                     let Some(row) = rows.seek(*number).await? else { continue };
                     let (queue, body) = destination(from, &row).ok_or_else(encoding_error)?;
-                    let key = Content::decode(&body).and_then(|content| content.ordering_key);
-                    let order = xxh3_64(key.as_deref().unwrap_or(row.id.as_bytes()));
+                    let order = Content::decode(&body).unwrap_or_default().order_hash(row.id);
                     bytes += body.len();
                     numbers.push(row.number);
                     let entry = Entry { queue, id: row.id, order, delay: Duration::ZERO, body };

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Bound, SendError};
 use crate::message::fingerprint::Fingerprint;
@@ -34,8 +35,19 @@ pub struct Message {
     pub(super) name: Option<Cow<'static, str>>,
     pub(super) delay: Duration,
     pub(super) content: Content,
-    is_ordered_per_address: bool,
+    order: Order,
     pub(super) job: Option<SentJob>,
+}
+
+/// What a message is ordered by.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    /// Its record key, if it has one.
+    RecordKey,
+    OrderingKey,
+    /// Its ordering key together with its address.
+    PerAddress,
+    None,
 }
 
 /// What distinguishes the message of a job from other outbox messages.
@@ -61,6 +73,10 @@ pub(crate) struct Content {
     /// Set for one event of several. It is stored after the other fields, and only if it is set.
     #[serde(skip)]
     pub(crate) part: Option<Box<Part>>,
+    /// Whether `key` orders the message. `ordering_key` is then unset, so that its dead letter holds nothing, under a
+    /// relay of any version. It is stored as [`KEY_ORDER_SUFFIX`].
+    #[serde(skip)]
+    pub(crate) is_ordered_by_key: bool,
 }
 
 /// The format version of an encoded [`Content`].
@@ -69,6 +85,8 @@ const VERSION: u8 = 1;
 const SHARED_VERSION: u8 = 2;
 /// Ends an encoding that has a part.
 const PART_SUFFIX: &[u8] = b"\xffpt";
+/// Follows the fields of a message that its record key orders. No part begins with these bytes.
+const KEY_ORDER_SUFFIX: &[u8] = b"\0ko";
 
 impl Message {
     /// Creates an empty message to a destination that the [`Outbox`](super::Outbox) declares.
@@ -79,13 +97,14 @@ impl Message {
             name: None,
             delay: Duration::ZERO,
             content,
-            is_ordered_per_address: false,
+            order: Order::RecordKey,
             job: None,
         }
     }
 
     pub(crate) fn from_job(queue: String, content: Content, delay: Duration, job: SentJob) -> Self {
-        Self { delay, content, job: Some(job), ..Self::to(queue) }
+        // A job's `key` holds its ID.
+        Self { delay, content, order: Order::OrderingKey, job: Some(job), ..Self::to(queue) }
     }
 
     /// Names the message within its operation. The name must be unique within the attempt.
@@ -99,11 +118,24 @@ impl Message {
     }
 
     /// Sets the ordering key. Messages with the same key and destination are delivered in the order in which they
-    /// were stored. Without a key, a message is unordered.
+    /// were stored, and a dead letter holds back the later ones. By default, the [`key`](Message::key) orders a message.
     #[doc(alias = "ordering_key")]
     pub fn in_order_of(mut self, key: impl AsRef<[u8]>) -> Self {
         self.content.ordering_key = Some(Bytes::copy_from_slice(key.as_ref()));
-        self.is_ordered_per_address = false;
+        self.order = Order::OrderingKey;
+        self
+    }
+
+    /// Delivers the message in no particular order, although it has a [`key`](Message::key). Many messages with one key
+    /// can then be in flight concurrently.
+    ///
+    /// ```
+    /// # use einmal::outbox::Message;
+    /// let click = Message::to("clicks").key("front-page").unordered();
+    /// ```
+    pub fn unordered(mut self) -> Self {
+        self.content.ordering_key = None;
+        self.order = Order::None;
         self
     }
 
@@ -118,13 +150,14 @@ impl Message {
     /// ```
     #[doc(alias = "in_order_per_endpoint")]
     pub fn in_order_per_address(self, key: impl AsRef<[u8]>) -> Self {
-        Self { is_ordered_per_address: true, ..self.in_order_of(key) }
+        Self { order: Order::PerAddress, ..self.in_order_of(key) }
     }
 
-    /// Makes the address part of the ordering key, if the order is per address. The result is stored and compared
-    /// between processes, so its format must never change.
+    /// Puts the order into the content. An order per address makes the address part of the ordering key. The result is
+    /// stored and compared between processes, so its format must never change.
     pub(super) fn resolve_ordering_key(&mut self) {
-        if self.is_ordered_per_address
+        self.content.is_ordered_by_key = self.order == Order::RecordKey && self.content.key.is_some();
+        if self.order == Order::PerAddress
             && let Content { ordering_key: Some(ordering_key), address: Some(address), key, .. } =
                 &mut self.content
         {
@@ -226,7 +259,10 @@ impl Message {
         self
     }
 
-    /// Sets the Kafka record key, if it should differ from the [ordering key](Message::in_order_of).
+    /// Sets the Kafka record key, or the message group of an SQS FIFO queue.
+    ///
+    /// It is also the ordering key, unless you call [`in_order_of`](Message::in_order_of) or
+    /// [`unordered`](Message::unordered). Unlike with `in_order_of`, later messages overtake a dead letter.
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.content.key = Some(Bytes::copy_from_slice(key.as_ref()));
         self
@@ -290,6 +326,13 @@ impl Content {
         })
     }
 
+    /// Returns the [order hash](crate::store::queue::Entry::order) of the entry `id` with this content. It is stored and
+    /// compared between processes, so it must never change.
+    pub(crate) fn order_hash(&self, id: EntryId) -> u64 {
+        let key = if self.is_ordered_by_key { &self.key } else { &self.ordering_key };
+        xxh3_64(key.as_deref().unwrap_or(id.as_bytes()))
+    }
+
     pub(crate) fn encode(&self) -> Option<Bytes> {
         let is_shared =
             self.payload.is_none() && self.part.as_ref().is_some_and(|part| part.original.is_some());
@@ -298,6 +341,8 @@ impl Content {
         postcard::to_slice(self, bytes.get_mut(1..)?).ok()?;
         if let Some(part) = &self.part {
             bytes = [&bytes, postcard::to_vec(part).ok()?.as_slice(), PART_SUFFIX].concat();
+        } else if self.is_ordered_by_key {
+            bytes.extend_from_slice(KEY_ORDER_SUFFIX);
         }
         Some(bytes.into())
     }
@@ -328,7 +373,8 @@ impl Content {
         let [version @ (VERSION | SHARED_VERSION), fields @ ..] = body else { return None };
         let (content, rest): (Self, _) = postcard::take_from_bytes(fields).ok()?;
         let part: Option<Box<Part>> = postcard::from_bytes(rest).ok();
-        (*version == VERSION || part.is_some()).then_some(Self { part, ..content })
+        let is_ordered_by_key = rest == KEY_ORDER_SUFFIX;
+        (*version == VERSION || part.is_some()).then_some(Self { part, is_ordered_by_key, ..content })
     }
 
     /// Rules out nearly all other entries without decoding them.

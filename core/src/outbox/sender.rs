@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde_json::error::Category;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Message, OutboxMonitor, is_suppressed, reused_ids};
 use crate::claim::{Claim, Fence};
@@ -216,8 +215,7 @@ impl Sender {
         }
         draft.unnamed += u32::from(name.is_none());
         draft.bytes += body.len();
-        // This hash is stored and compared between processes, so it must never change.
-        let order = xxh3_64(content.ordering_key.as_deref().unwrap_or(id.as_bytes()));
+        let order = content.order_hash(id);
         if draft.entries.is_empty() {
             // Most runs send one message.
             draft.entries.reserve_exact(1);

@@ -13,7 +13,7 @@ use crate::store::queue::{Entry, EntryId, QueueName};
 /// Returns the [order hash](Entry::order) of an entry: that of its ordering key, or else that of its ID. Returns `None` if
 /// the entry can't be read.
 pub(crate) fn order_hash(id: EntryId, body: &[u8]) -> Option<u64> {
-    Some(xxh3_64(Content::decode(body)?.ordering_key.as_deref().unwrap_or(id.as_bytes())))
+    Some(Content::decode(body)?.order_hash(id))
 }
 
 pub(crate) fn with_ordering_key(entry: Entry, key: Bytes) -> Option<Entry> {

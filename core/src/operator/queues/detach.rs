@@ -103,7 +103,9 @@ impl Operator {
         source: &StoredEntry,
     ) -> Result<Option<StoredEntry>, StoreError> {
         let content = Content::decode(&source.listed.body).ok_or_else(encoding_error)?;
-        let body = Content { ordering_key: None, ..content }.encode().ok_or_else(encoding_error)?;
+        let body = Content { ordering_key: None, is_ordered_by_key: false, ..content }
+            .encode()
+            .ok_or_else(encoding_error)?;
         let order = xxh3_64(id.as_bytes());
         let entry = Entry { queue: queue.clone(), id, order, delay: Duration::ZERO, body };
         let handover = Handover {

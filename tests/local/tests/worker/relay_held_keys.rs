@@ -163,11 +163,51 @@ async fn opting_out_and_customer_endpoints_hold_nothing() {
     }
 }
 
+fn with_record_key(text: &str) -> Message {
+    Message::to("out").key(&text[..1]).payload(text.to_owned())
+}
+
+#[tokio::test]
+async fn record_key_orders_messages_unless_they_are_unordered() {
+    let in_order = ["a-1", "a-2", "a-3"];
+    let cases = [
+        (in_order.map(with_record_key), "a-1"),
+        ([message("a-1"), with_record_key("a-2"), message("a-3")], "a-1"),
+        (in_order.map(|text| with_record_key(text).unordered()), "a-2"),
+        (in_order.map(|text| with_record_key(text).in_order_of(text)), "a-2"),
+    ];
+    for (messages, first) in cases {
+        let (clock, store, destination) = setup();
+        destination
+            .script(|text| (SECOND * if text == "a-1" { 5 } else { u32::from(text == "a-3") }, Ok(())));
+        send(&store, &clock, messages).await;
+        let _relay = RunningRelay::for_destination(&store, &clock, &destination);
+        run_until(&clock, async || is_queue_empty(&store).await).await;
+        let confirmed = destination.confirmed();
+        assert_eq!((&*confirmed[0], confirmed == in_order), (first, first == "a-1"));
+    }
+}
+
+#[tokio::test]
+async fn dead_letter_that_only_its_record_key_orders_holds_nothing() {
+    let (clock, store, destination) = setup();
+    destination.respond_with(|text| if text == "a-1" { Err(Undelivered::rejected("no")) } else { Ok(()) });
+    send(&store, &clock, ["a-1", "a-2"].map(with_record_key)).await;
+    // A relay of any version holds only the ordering key in this first field.
+    assert!(list(&store, ListKind::Waiting).await.iter().all(|row| row.body.starts_with(&[1, 0])));
+    let _relay = RunningRelay::for_destination(&store, &clock, &destination);
+    run_until(&clock, async || is_queue_empty(&store).await).await;
+    assert_eq!(
+        (destination.confirmed(), list(&store, ListKind::Dead).await.len()),
+        (vec!["a-2".to_owned()], 1)
+    );
+}
+
 #[tokio::test]
 async fn keyless_dead_letter_leaves_no_placeholder() {
     let (clock, store, destination) = setup();
     destination.respond_with(|_| Err(Undelivered::rejected("no")));
-    send(&store, &clock, [Message::to("out").key("a")]).await;
+    send(&store, &clock, [Message::to("out").key("a").unordered()]).await;
     let _relay = RunningRelay::for_destination(&store, &clock, &destination);
     run_until(&clock, async || is_queue_empty(&store).await).await;
     assert_eq!(list(&store, ListKind::Dead).await.len(), 1);
