@@ -13,4 +13,5 @@ pub(crate) mod order_field;
 pub(crate) mod origin;
 pub(crate) mod payload;
 pub(crate) mod route;
+pub(crate) mod stand_in;
 mod trace_context;

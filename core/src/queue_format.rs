@@ -8,6 +8,7 @@ mod dead_letter;
 mod divide;
 mod order;
 pub(crate) mod split;
+pub(crate) mod successors;
 
 use bytes::Bytes;
 
@@ -16,6 +17,7 @@ use crate::dead_letter::{DeadLetter, FailedAttempt};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
+use crate::message::stand_in;
 use crate::outbox::Content;
 use crate::store::queue::{EntryId, QueueName};
 
@@ -98,8 +100,8 @@ impl DecodedEntry {
         let ordering_key =
             ordering_key.map(|key| key.slice_ref(key.strip_prefix(prefix.as_bytes()).unwrap_or(&key)));
         let content_type = content_type.map(|value| ("content-type".into(), Bytes::from(value.into_owned())));
-        let headers =
-            headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
+        let headers = headers.into_iter().filter(|(name, value)| !stand_in::is_guard(name, Some(value)));
+        let headers = headers.chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
         let delivery = Delivery::new(Position::in_queue(queue.label()), payload)
             .with_part(part.map(|part| *part))
             .with_key(record_key.or(ordering_key))

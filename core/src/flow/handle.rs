@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::claim::Claimed;
 use super::claim::single_write::promote::{self, Purpose};
+use super::claim::stand_in;
 use super::claim::unclaimed::dispose;
 use super::disposition::{Disposition, Unsettled};
 use super::execution::attempt::attempt;
@@ -204,6 +205,10 @@ async fn run_and_commit(
     caller: &mut impl Caller,
     conflicts: u32,
 ) -> RunEnd {
+    if let Some(problem) = message.id_problem().filter(|_| lease.is_enforced()) {
+        let refusal = stand_in::refuse(&mut lease, problem);
+        return RunEnd::Failed(lease, refusal);
+    }
     let ran = tokio::select! {
         biased;
         ran = attempt(flow, handler, &mut lease, &message.delivery, signals.stop, signals.starter) => ran,

@@ -10,6 +10,7 @@ use futures_util::FutureExt;
 
 use super::Flow;
 use super::admission::decode;
+use super::claim::stand_in;
 use super::execution::batch::routes::Sharing;
 use crate::handler::Run;
 use crate::message::delivery::Delivery;
@@ -28,6 +29,7 @@ pub(crate) struct Message {
     pub(crate) blocks_partition: bool,
     /// Set only once. `None` until the ID lookup has responded.
     identified: Option<Identified>,
+    stand_in: StandIn,
     /// See [`adopt_fingerprint`](Self::adopt_fingerprint).
     adopted_fingerprint: OnceLock<Box<Fingerprint>>,
     /// Cached, because choosing a route can parse the payload.
@@ -50,6 +52,17 @@ pub(crate) struct Message {
     retry_history: Mutex<Option<Box<History>>>,
 }
 
+/// How a message relates to a [stand-in ID](stand_in).
+enum StandIn {
+    /// It gets one if it needs one.
+    Allowed,
+    Forbidden,
+    /// It was stored under this one, and has yet to be identified again.
+    Stored(Box<DedupKey>),
+    /// Its identity is one, because of this problem.
+    Assigned(Box<str>),
+}
+
 impl Message {
     pub(crate) const fn new(delivery: Delivery) -> Self {
         Self {
@@ -58,6 +71,7 @@ impl Message {
             is_retried_by_caller: false,
             blocks_partition: false,
             identified: None,
+            stand_in: StandIn::Allowed,
             adopted_fingerprint: OnceLock::new(),
             sharing: OnceLock::new(),
             queued: None,
@@ -73,7 +87,20 @@ impl Message {
 
     /// Creates a message that was read from the store's queue, where its identity was stored with it.
     pub(crate) fn from_queue(delivery: Delivery, identity: Identity, entry: Arc<QueuedEntry>) -> Self {
-        Self { identified: Some(Ok(identity)), queued: Some(entry), ..Self::new(delivery) }
+        let message = Self::new(delivery);
+        if entry.has_stand_in_id {
+            return Self {
+                stand_in: StandIn::Stored(Box::new(identity.key)),
+                queued: Some(entry),
+                ..message
+            };
+        }
+        Self { identified: Some(Ok(identity)), queued: Some(entry), ..message }
+    }
+
+    /// For a message that can't wait in the store.
+    pub(crate) fn without_stand_in(self) -> Self {
+        Self { stand_in: StandIn::Forbidden, ..self }
     }
 
     /// For a caller that records the origin itself.
@@ -94,6 +121,13 @@ impl Message {
             self.delivery = Box::pin(decode::one_event(flow, &self.delivery)).await?;
             self.sharing = OnceLock::new();
         }
+        if let (StandIn::Stored(key), Some(entry)) = (&self.stand_in, &self.queued) {
+            let _identifying = entry.ticket.decoding(&*flow.clock);
+            let (identity, problem) =
+                Box::pin(stand_in::identify_stored(flow, &self.delivery, key, entry)).await?;
+            self.identified = Some(Ok(identity));
+            self.stand_in = problem.map_or(StandIn::Forbidden, |problem| StandIn::Assigned(problem.into()));
+        }
         if self.identified.is_none() {
             let identifier = &flow.identifier;
             let delivery = &self.delivery;
@@ -102,14 +136,34 @@ impl Message {
                     flow.origins.observe_delivery(&identifier.scope, delivery, id_has_source);
                 }
             };
-            self.identified = Some(identifier.resolve(delivery, track_origin).await?);
+            let identified = identifier.resolve(delivery, track_origin).await?;
+            self.identified = Some(identified.or_else(|no_id| self.assign_stand_in(flow, no_id)));
         }
         Ok(())
     }
 
+    fn assign_stand_in(&mut self, flow: &Flow, no_id: NoId) -> Identified {
+        if self.is_retried_by_caller || !matches!(self.stand_in, StandIn::Allowed) {
+            return Err(no_id);
+        }
+        let Some(identity) = stand_in::assign(flow, &self.delivery, &no_id) else { return Err(no_id) };
+        self.stand_in = StandIn::Assigned(no_id.to_string().into());
+        Ok(identity)
+    }
+
+    /// Returns whether it was stored under a stand-in ID, so that it needs calls to the store to be identified.
+    pub(crate) const fn awaits_real_id(&self) -> bool {
+        matches!(self.stand_in, StandIn::Stored(_))
+    }
+
+    /// Returns why the message has no ID, if its identity is a stand-in.
+    pub(crate) fn id_problem(&self) -> Option<&str> {
+        if let StandIn::Assigned(problem) = &self.stand_in { Some(problem) } else { None }
+    }
+
     /// Identifies the message if that needs no asynchronous lookup. Returns whether it is identified now.
     pub(crate) fn try_identify(&mut self, flow: &Flow) -> bool {
-        if self.awaits_decoding(flow) {
+        if self.awaits_decoding(flow) || self.awaits_real_id() {
             return false;
         }
         if self.identified.is_none() && !flow.identifier.has_async_lookup() {

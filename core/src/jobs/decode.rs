@@ -10,6 +10,7 @@ use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::identify::NotNow;
 use crate::message::identify::{IdRule, Identify};
+use crate::message::stand_in;
 
 pub(super) const TOO_LARGE_FOR_STORE: &str =
     "it is too large for the store's queue: raise `max_bytes` or free disk space";
@@ -29,6 +30,21 @@ pub async fn enqueue_events(
     // A refusal delays no other request, whereas a dead letter of this size could fill the store.
     let too_large = || StoreError::new(StoreErrorKind::Full, TOO_LARGE_FOR_STORE).without_advice().into();
     jobs.write(events, Write::Divided).await?.into_iter().collect::<Option<_>>().ok_or_else(too_large)
+}
+
+/// Returns whether the dead letters of `worker` hold their ordering keys.
+#[must_use]
+pub fn holds_keys(worker: &JobWorker) -> bool {
+    worker.worker.flow().dead_letter_holds_key()
+}
+
+/// Returns the job with which an `event` without an ID waits for its turn, or `None` if the event has no key to hold. Its
+/// worker dead-letters it then, unless it finds an ID.
+#[must_use]
+pub fn job_without_id(event: &Delivery) -> Option<Job> {
+    let key = event.key().filter(|key| !key.is_empty())?;
+    let job = Job::from_delivery(stand_in::id(event)?.as_str(), event).with_guard(event);
+    Some(job.compared_by(None).ordering_key(key))
 }
 
 /// For adapters that enqueue jobs: the format of a worker.

@@ -231,7 +231,7 @@ impl JobIntake {
             let content = (whole.payload().cloned(), whole.key().cloned(), whole.headers().to_vec());
             if previous.replace(content.clone()) != Some(content) {
                 let whole = whole.with_view(View::Unreadable(TOO_LARGE_FOR_STORE.to_owned()));
-                let mut message = Message::new(whole).without_origin_tracking();
+                let mut message = Message::new(whole).without_origin_tracking().without_stand_in();
                 message.identify(flow).await.map_err(Unsettled::NoIdNow)?;
                 self.dispose(vec![(message, NoLease::StoreNotCalled)]).await?;
             }
@@ -352,6 +352,7 @@ fn job(message: &Message) -> Option<Job> {
     let identity = message.identity()?;
     let delivery = &message.delivery;
     let job = Job::from_delivery(identity.key.id().as_str(), delivery).compared_by(identity.fingerprint);
+    let job = if message.id_problem().is_some() { job.with_guard(delivery) } else { job };
     if delivery.is_ordered_by_field() {
         let job = job.with_record_key(delivery.key().cloned());
         return Some(delivery.ordering_key().into_iter().fold(job, Job::ordering_key));

@@ -190,6 +190,12 @@ impl Job {
         check_delay(delay)
     }
 
+    /// For the job of a `delivery` with a stand-in ID.
+    pub(super) fn with_guard(self, delivery: &Delivery) -> Self {
+        let (name, value) = crate::message::stand_in::guard(delivery);
+        self.header(&*name, value.unwrap_or_default())
+    }
+
     pub(super) fn with_record_key(self, record_key: Option<Bytes>) -> Self {
         Self { record_key, ..self }
     }

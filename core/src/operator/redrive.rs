@@ -10,6 +10,7 @@
 //! - `progress` tracks the counts and the rate limit.
 //! - `log` remembers why redriven messages had failed.
 //! - `redact` removes erased data from the plans.
+//! - `successors` keeps a key held while a dead letter runs under another ID.
 //! - `single` redrives one dead letter without a plan.
 //!
 //! A plan is stored like a job: as an accepted queue entry, whose note holds the progress. When the redrive ends, the
@@ -25,6 +26,7 @@ mod redact;
 mod redrivability;
 mod single;
 pub(crate) mod split;
+mod successors;
 
 use std::cmp::Reverse;
 

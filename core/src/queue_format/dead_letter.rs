@@ -9,10 +9,10 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use super::entry_id;
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, DeadLetterReason, FailedAttempt};
-use crate::message::delivery::{Delivery, KeptOriginal, Position};
+use crate::message::delivery::{Delivery, Header, KeptOriginal, Position};
 use crate::message::expiry::expiry_header;
 use crate::message::id::{DedupKey, MessageId, Scope};
-use crate::message::route;
+use crate::message::{route, stand_in};
 use crate::outbox::Content;
 use crate::outcome::truncate_reason;
 use crate::store::queue::{Entry, History, QueueName};
@@ -79,12 +79,14 @@ impl StoredDeadLetter {
         }
     }
 
-    /// Returns an ID that all copies of this dead letter share. A dead letter with neither an operation nor an offset
-    /// has a [`DeadLetter::id`] that depends only on its bytes, so the time at which it failed is included too.
+    /// Returns an ID that all copies of this dead letter share. A dead letter without an operation, an offset or a stand-in
+    /// ID has a [`DeadLetter::id`] that depends only on its bytes, so the time at which it failed is included too.
     pub(crate) fn id(&self) -> Option<String> {
         let Metadata { id, message_id, is_operation, last_at, .. } = &self.metadata;
         let id = id.clone()?;
-        Some(match last_at.filter(|_| !is_operation && self.delivery.position().offset().is_none()) {
+        let is_unique =
+            *is_operation || self.delivery.position().offset().is_some() || stand_in::is_stand_in(&id);
+        Some(match last_at.filter(|_| !is_unique) {
             Some(at) => {
                 let message_id = message_id.as_ref().map_or("", MessageId::as_str);
                 format!("{:032x}", xxh3_128(format!("{id} {} {message_id}", at.as_micros()).as_bytes()))
@@ -133,11 +135,15 @@ impl StoredDeadLetter {
     /// Returns the entry of a broker's message that waits in the store. If it has a `held_key`, its order hash
     /// is [`key_order`].
     pub(crate) fn waiting_entry(
-        delivery: Delivery,
+        mut delivery: Delivery,
         key: &DedupKey,
         queue: &QueueName,
         held_key: Option<&[u8]>,
     ) -> Option<Entry> {
+        if stand_in::is_stand_in(key.id().as_str()) {
+            let headers = [delivery.headers(), &[stand_in::guard(&delivery)]].concat();
+            delivery = delivery.with_headers(headers);
+        }
         let scope = key.scope().clone();
         let message_id = Some(key.id().clone());
         let metadata =
@@ -188,7 +194,7 @@ impl StoredDeadLetter {
             ..Content::default()
         };
         let id = entry_id(&self.key()?);
-        let order = xxh3_64(content.ordering_key.as_deref().unwrap_or(id.as_bytes()));
+        let order = content.order_hash(id);
         let body = content.encode()?;
         Some(Entry { queue: queue.clone(), id, order, delay: Duration::ZERO, body })
     }
@@ -205,7 +211,8 @@ impl StoredDeadLetter {
         let headers = headers.into_iter().enumerate().map(|(at, (name, value))| {
             (name.as_ref().into(), empty.binary_search(&at).is_err().then_some(value))
         });
-        let mut headers = headers.collect();
+        let mut headers =
+            headers.filter(|(name, value): &Header| !stand_in::is_guard(name, value.as_ref())).collect();
         let route = route::take_header(&mut headers);
         let delivery = Delivery::new(position, payload)
             .with_route(route)

@@ -46,6 +46,8 @@ pub(crate) struct QueuedEntry {
     pub(crate) run: Arc<EntryRun>,
     /// Whether the entry stays as a placeholder if its message is dead-lettered.
     pub(crate) can_hold_key: bool,
+    /// Whether it is stored under a stand-in ID, because its message had none. Its note then names its successors.
+    pub(crate) has_stand_in_id: bool,
     /// Whether it is a job that may have waited for the consumers which its queue follows.
     pub(crate) follows_consumers: bool,
     /// Whether even a short delay is spent in the store.
@@ -98,6 +100,9 @@ impl QueuedEntry {
     }
 
     pub(crate) async fn report_progress(&self, note: Bytes) -> Result<(), StoreError> {
+        if self.has_stand_in_id {
+            return Ok(());
+        }
         self.store.call(self.store.queue_store()?.note(self.id, NoteRequest::Write(note))).await.map(drop)
     }
 

@@ -378,6 +378,7 @@ impl Execution<'_> {
     /// Enqueues the messages in `to_accept`.
     async fn accept(&mut self) -> Result<(), StoreError> {
         let open = std::mem::take(&mut self.to_accept);
+        self.operator.store_successors(open.iter().map(|(_, dead_letter, _)| dead_letter).collect()).await?;
         for batch in
             open.chunk_by(|(_, first, _), (_, next, _)| first.split.is_none() && next.split.is_none())
         {

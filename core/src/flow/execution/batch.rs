@@ -36,6 +36,7 @@ use super::{expiry, late_messages, recover};
 use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::error::StoreError;
+use crate::flow::admission::decode;
 use crate::flow::claim::single_write::SingleWrite;
 use crate::flow::claim::single_write::promote::{self, Purpose};
 use crate::flow::claim::{Claimed, NoLease};
@@ -191,9 +192,8 @@ pub(crate) async fn run(
             expiry::must_dead_letter(flow, lease, delivery)
                 || super::early_messages::delay(flow, lease, delivery).is_some()
         });
-        if can_join_batch(member.claimed)
-            && (is_untimely || crate::flow::admission::decode::refusal(delivery).is_some())
-        {
+        let is_refused = || decode::refusal(delivery).is_some() || member.message.id_problem().is_some();
+        if can_join_batch(member.claimed) && (is_untimely || is_refused()) {
             member.set_role(BatchRole::Single);
         }
     }

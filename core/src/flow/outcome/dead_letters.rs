@@ -156,10 +156,13 @@ impl Publisher {
 pub(in crate::flow) async fn publish_failed_operation(
     flow: &Arc<Flow>,
     lease: &mut Lease,
-    delivery: &Delivery,
+    message: &Message,
     reason: FailReason,
     ran: bool,
 ) -> Result<Settled, Unsettled> {
+    let delivery = &message.delivery;
+    let has_stand_in_id = message.id_problem().is_some();
+    let ran = ran && !has_stand_in_id;
     let Claim { key, generation, counters, first_at, .. } = lease.claim();
     let mut dead_letter = DeadLetter::from_operation(
         delivery.clone(),
@@ -175,13 +178,22 @@ pub(in crate::flow) async fn publish_failed_operation(
     let uncounted =
         ran || matches!(reason, FailReason::Rejected(_) | FailReason::Parked(_)) && !reason.is_by_operator();
     let attempts = counters.attempts().saturating_add(u32::from(uncounted));
+    dead_letter = dead_letter.with_history(attempts, *first_at);
+    if has_stand_in_id {
+        // Its redrive needs a real ID, like that of any message without one.
+        dead_letter.id = key.id().as_str().to_owned();
+        dead_letter.key = None;
+        dead_letter.reason = DeadLetterReason::BadId(reason.detail().unwrap_or_default().to_owned());
+        dead_letter.attempts = 0;
+        dead_letter.failed_attempts.clear();
+    }
     // A cancelled job needs no operator's attention.
     let is_cancelled_job = lease.is_queued() && reason == FailReason::cancelled();
     if !is_cancelled_job {
         let route = flow.dead_letters.routes.select(lease.held.queued.as_ref());
         tokio::select! {
             biased;
-            sent = publish(flow, route, dead_letter.with_history(attempts, *first_at)) => sent?,
+            sent = publish(flow, route, dead_letter) => sent?,
             () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
         }
     }

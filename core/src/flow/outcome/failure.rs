@@ -17,7 +17,6 @@ use crate::flow::reports::ended_tx;
 use crate::flow::write::commit;
 use crate::flow::write::writer::write_one;
 use crate::flow::{AttemptError, Flow, Lease, Message, Write, modes};
-use crate::message::delivery::Delivery;
 use crate::outcome::FailReason;
 
 /// Records the unsuccessful attempt in the store, and returns what to do with the delivery.
@@ -33,7 +32,7 @@ pub(in crate::flow) async fn store(
     }
     // A message that was postponed before its expiry was checked would otherwise be retried without any delay.
     let time_left = expiry::time_left(flow, &lease, &message.delivery).filter(|_| lease.has_started());
-    let (claimed, delivery) = match attempt_error {
+    let claimed = match attempt_error {
         // These would only release the claim.
         AttemptError::Stopped(unsettled) if lease.is_provisional() => {
             if !matches!(unsettled, Unsettled::Cancelled) && lease.held.has_run_provisionally() {
@@ -50,7 +49,7 @@ pub(in crate::flow) async fn store(
             return Disposition::Unsettled(unsettled);
         }
         AttemptError::Ignored if lease.is_provisional() => return Disposition::Settle(Settled::Ignored),
-        _ => (promote::one(flow, lease, Purpose::StoreFailure).await, &message.delivery),
+        _ => promote::one(flow, lease, Purpose::StoreFailure).await,
     };
     let mut lease = match claimed {
         Ok(lease) => lease,
@@ -72,7 +71,7 @@ pub(in crate::flow) async fn store(
     }
     let disposition = match lease.is_enforced() {
         false => modes::dispose_failure(flow, &lease, attempt_error),
-        true => match write(flow, &mut lease, delivery, attempt_error).await {
+        true => match write(flow, &mut lease, message, attempt_error).await {
             Ok(disposition) => {
                 drop(lease);
                 return schedule(flow, message, disposition, next_try).await;
@@ -122,7 +121,7 @@ async fn schedule(
 async fn write(
     flow: &Arc<Flow>,
     lease: &mut Lease,
-    delivery: &Delivery,
+    message: &Message,
     attempt_error: AttemptError,
 ) -> Result<Disposition, Unsettled> {
     let is_declined = lease.held.queued.as_ref().is_some_and(|entry| entry.ticket.is_declined());
@@ -154,7 +153,7 @@ async fn write(
         },
         AttemptError::DeadLetterPending(reason) => (reason, false),
     };
-    dead_letters::publish_failed_operation(flow, lease, delivery, reason, ran).await.map(Disposition::Settle)
+    dead_letters::publish_failed_operation(flow, lease, message, reason, ran).await.map(Disposition::Settle)
 }
 
 /// Classifies a failed commit. Only a [refusal](commit::refusal) counts as a failed attempt.

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use super::StoredEntry;
+use crate::claim::Phase;
 use crate::error::StoreError;
-use crate::operator::Operator;
+use crate::message::stand_in::is_stand_in;
+use crate::operator::{Operator, join_calls};
+use crate::queue_format::successors;
 use crate::store::queue::{FirstEntry, InOrderQueue, QueueName, Wake};
 
 const PAGE_SIZE: usize = 256;
@@ -149,6 +152,24 @@ impl Operator {
             let block = Some(Block { order, delay, followers });
             Some(StoredEntry { block, ..StoredEntry::new(queue, listed, &format!("k{order}")) })
         };
-        Ok(found.into_iter().zip(orders).map(decode).collect())
+        let mut entries: Vec<_> = found.into_iter().zip(orders).map(decode).collect();
+        let placeholders = entries.iter_mut().flatten().filter(|first| first.is_placeholder());
+        join_calls(placeholders.map(|placeholder| self.name_successor(placeholder)).collect()).await?;
+        Ok(entries)
+    }
+
+    /// Gives a `placeholder` with a stand-in ID the key under which its message has failed since, if there is one.
+    async fn name_successor(&self, placeholder: &mut StoredEntry) -> Result<(), StoreError> {
+        let stand_in = placeholder.key.as_ref().filter(|key| is_stand_in(key.id().as_str()));
+        let Some(stand_in) = stand_in else { return Ok(()) };
+        for successor in successors::read(&self.store, stand_in).await? {
+            let record = self.call(self.store.get(&successor)).await?;
+            if record.is_some_and(|record| matches!(record.phase, Phase::Failed(_))) {
+                placeholder.key = Some(successor.clone());
+                placeholder.claimed_key = Some(successor);
+                break;
+            }
+        }
+        Ok(())
     }
 }

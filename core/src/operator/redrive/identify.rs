@@ -58,7 +58,9 @@ pub(super) async fn identify(
         return Ok(Found::Message(None));
     }
     let id = metadata.message_id.clone().filter(|_| metadata.is_operation);
-    let job = id.map_or(StoredJob::Arrived(metadata.last_at.unwrap_or_default()), StoredJob::WithId);
+    // A message with a stand-in ID may have waited for its turn before it was dead-lettered.
+    let arrived_at = metadata.first_at.or(metadata.last_at).unwrap_or_default();
+    let job = id.map_or(StoredJob::Arrived(arrived_at), StoredJob::WithId);
     let delivery = flow.restore(delivery, job);
     let events = decode::events(flow, &delivery).await.map_err(unavailable)?;
     if metadata.is_operation && events.len() == 1 {

@@ -44,12 +44,12 @@ impl Operator {
         for number in numbers {
             let Some(row) = rows.seek(number).await? else { continue };
             let (is_ordered, key) = match DeadLetterInfo::read(queue, &row, Default::default()) {
-                (_, Some(stored)) => (
-                    redrive_key(&stored.metadata.scope, &stored.delivery).is_some(),
-                    stored.key().filter(|_| stored.metadata.is_operation),
-                ),
+                (_, Some(stored)) => {
+                    (redrive_key(&stored.metadata.scope, &stored.delivery).is_some(), stored.key())
+                }
                 (_, None) => (
-                    Content::decode(&row.body).is_some_and(|content| content.ordering_key.is_some()),
+                    Content::decode(&row.body)
+                        .is_some_and(|content| content.ordering_key.is_some() || content.is_ordered_by_key),
                     key_in_queue(queue, &row),
                 ),
             };

@@ -43,6 +43,7 @@ impl Operator {
         let what = format!("{} with error {:?}", audit::count_dead_letters(1), error.group);
         self.append_audit(actor, "redrive", what, Some(&candidate.key)).await?;
         if let RedriveDecision::Run(failed_in) = decision {
+            self.store_successors(vec![&candidate]).await?;
             let responses = accept(vec![candidate.request(queue, failed_in, true)?]).await?;
             if !matches!(responses.first(), Some(AcceptAnswer::Accepted(_))) {
                 return Ok(false);

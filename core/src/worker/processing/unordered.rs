@@ -83,7 +83,9 @@ impl Unordered {
 
     pub(in crate::worker) fn receive(self: &Arc<Self>, mut items: Vec<InFlight>) {
         let identifier = &self.shared.flow.identifier;
-        let is_slow_to_identify = |item: &mut InFlight| !identifier.is_cheap(&item.message.delivery);
+        let is_slow_to_identify = |item: &mut InFlight| {
+            !identifier.is_cheap(&item.message.delivery) || item.message.awaits_real_id()
+        };
         for item in items.extract_if(.., is_slow_to_identify) {
             self.wait_and_enqueue(item, None);
         }

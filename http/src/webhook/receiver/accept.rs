@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use einmal::__private::{JobDecoder, enqueue_events, log_repeated};
+use einmal::__private::{JobDecoder, enqueue_events, job_without_id, log_repeated};
 use einmal::jobs::{Job, JobError, Jobs, MAX_JOB};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,
@@ -25,6 +25,8 @@ pub(super) struct Admission {
     pub(super) identify: Identify,
     pub(super) fingerprint: FingerprintPolicy,
     pub(super) ordering_key: Option<OrderingKey>,
+    /// Whether an event without an ID waits for its turn, so that its dead letter can hold its ordering key.
+    pub(super) holds_keys: bool,
     pub(super) dead_letters: Arc<dyn DeadLetters>,
 }
 
@@ -56,6 +58,13 @@ impl Admission {
         self.store(endpoint, sender, batch).await
     }
 
+    fn job(&self, id: &MessageId, event: &Delivery) -> Job {
+        let decoded = self.decoder.as_ref().and_then(|decoder| decoder.fingerprint(event));
+        let fingerprint = decoded.or_else(|| self.fingerprint.of(event));
+        let job = Job::from_delivery(id.as_str(), event).compared_by(fingerprint);
+        event.key().into_iter().fold(job, Job::ordering_key)
+    }
+
     /// Enqueues `events`, in several writes if the store is too small for one.
     async fn store(
         &self,
@@ -63,6 +72,8 @@ impl Admission {
         sender: &Sender,
         events: Vec<Delivery>,
     ) -> Result<(), Problem> {
+        let mut jobs = Vec::new();
+        // The ID and the event of each job, unless it has a stand-in ID.
         let mut identified = Vec::new();
         let mut dead_letters = Vec::new();
         let dead_letter = |event, reason| DeadLetter::from_message(event, reason, endpoint.clock.wall());
@@ -71,32 +82,30 @@ impl Admission {
             let key = key.map(Into::into).or_else(|| event.ordering_key().cloned());
             let event = event.with_key(key.map(|key| sender.ordering_key(key)));
             match self.identify.identify(&event) {
-                Ok(id) => identified.push((id, event)),
+                Ok(id) => {
+                    jobs.push(self.job(&id, &event));
+                    identified.push(Some((id, event)));
+                }
                 Err(no_id) => {
                     endpoint.unusable.record(&no_id.without_content());
-                    dead_letters.push(dead_letter(event, DeadLetterReason::BadId(no_id.to_string())))
+                    if let Some(job) = self.holds_keys.then(|| job_without_id(&event)).flatten() {
+                        jobs.push(job);
+                        identified.push(None);
+                    } else {
+                        dead_letters.push(dead_letter(event, DeadLetterReason::BadId(no_id.to_string())));
+                    }
                 }
             }
         }
-        let job = |(id, event): &(MessageId, Delivery)| {
-            let decoded = self.decoder.as_ref().and_then(|decoder| decoder.fingerprint(event));
-            let job = Job::from_delivery(id.as_str(), event)
-                .compared_by(decoded.or_else(|| self.fingerprint.of(event)));
-            event.key().into_iter().fold(job, Job::ordering_key)
-        };
-        let jobs = identified.iter().map(job).collect();
         let results = enqueue_events(&self.jobs, &self.identify, jobs).await.map_err(|error| {
-            let first = identified.first().map(|(id, _)| tracing::field::display(id));
+            let first = identified.iter().flatten().next().map(|(id, _)| tracing::field::display(id));
             log_repeated!(error, format_args!("{} {error}", endpoint.position);
                 endpoint = %endpoint.position, first, events = identified.len(), %error, "cannot store a webhook");
             problem::from_job_error(&error)
         })?;
         let is_in_progress = results.iter().any(|result| matches!(result, Err(JobError::InProgress(_))));
-        for ((id, event), _) in identified
-            .into_iter()
-            .zip(results)
-            .filter(|(_, result)| matches!(result, Err(JobError::Conflict(_))))
-        {
+        for (identified, result) in identified.into_iter().zip(results) {
+            let (Some((id, event)), Err(JobError::Conflict(_))) = (identified, result) else { continue };
             endpoint.unusable.record("its ID was already used for a message with different content");
             dead_letters.push(
                 dead_letter(event, DeadLetterReason::Conflict)

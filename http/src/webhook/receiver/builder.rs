@@ -523,6 +523,7 @@ impl WebhookReceiverBuilder {
             identify: self.identify(),
             fingerprint: self.fingerprint.clone(),
             ordering_key: self.ordering_keys.pop(),
+            holds_keys: einmal::__private::holds_keys(&worker),
             dead_letters,
         };
         Ok((self.receiver(&scope, ReceiverMode::Accept(admission), worker.unusable_messages()), worker))

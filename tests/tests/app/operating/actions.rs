@@ -8,7 +8,7 @@ use einmal_testkit::MemoryDeadLetters;
 use serde_json::json;
 
 use super::application::Handling::{Postpone, Reject, Succeed};
-use super::deployment::{Deployment, SECOND, ada};
+use super::deployment::{Deployment, MINUTE, SECOND, ada};
 
 /// Sends a pear twice under the `wrong` ID setting, and redrives it before and after the fix.
 async fn fix_id_setting(shop: &mut Deployment, wrong: &'static str, dead_letters: u32) {
@@ -28,6 +28,27 @@ async fn fix_id_setting(shop: &mut Deployment, wrong: &'static str, dead_letters
 
 pub(super) async fn redrive_finds_missing_ids_with_the_fixed_setting(shop: &mut Deployment) {
     fix_id_setting(shop, "/missing", 3).await;
+}
+
+pub(super) async fn messages_without_ids_hold_their_key(shop: &mut Deployment) {
+    shop.orders_by_field = !shop.source.asks_for_order();
+    shop.deploy().await;
+    // The producer has renamed the field of the ID.
+    let renamed = |id, item| json!({"nr": id, "item": item, "key": "a"});
+    shop.send_json(renamed("1", "apple")).await;
+    shop.send_json(json!({"id": "2", "nr": "2", "item": "pear", "key": "a"})).await;
+    shop.send_json(renamed("3", "plum")).await;
+    shop.send_json(json!({"id": "4", "nr": "4", "item": "fig", "key": "b"})).await;
+    shop.soon("the other key", async || shop.effects() == ["fig"]).await;
+    let reasons = Vec::from_iter(shop.dead_letters().await.into_iter().map(|dead_letter| dead_letter.reason));
+    assert_eq!(reasons, ["bad_id"]);
+
+    shop.id_at = "/nr";
+    shop.deploy().await;
+    assert_eq!(shop.redrive(None).await, [1, 0, 0]);
+    shop.within(MINUTE, "the held messages", async || shop.stored().await == 0).await;
+    shop.send_json(renamed("3", "plum")).await;
+    assert_eq!(shop.database.rows(), ["fig", "apple", "pear", "plum"]);
 }
 
 pub(super) async fn redrive_resolves_conflicts_with_the_fixed_setting(shop: &mut Deployment) {

@@ -150,6 +150,7 @@ impl Deployment {
         );
         let consumer = consumer.configure(|builder| builder.accept(value));
         let consumer = if self.splits_arrays { consumer.format(JsonArray::at("/events")) } else { consumer };
+        let consumer = if self.orders_by_field { consumer.order_by_field("/key") } else { consumer };
         service.consume(consumer, handler(on_message).with_state(self.application.clone()))
     }
 

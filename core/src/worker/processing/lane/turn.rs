@@ -254,7 +254,8 @@ impl Lane<'_> {
         let ends_turn = if self.runs_singly { Sharing::Joins } else { Sharing::Single };
         let is_ready = |item: &&InFlight| {
             let needs_lookup_first = item.awaits_lookup() && !item.looks_up_during_claim();
-            !item.message.awaits_decoding(flow) && !item.awaits_handover() && !needs_lookup_first
+            let needs_identifying = item.message.awaits_decoding(flow) || item.message.awaits_real_id();
+            !needs_identifying && !item.awaits_handover() && !needs_lookup_first
         };
         let ready = self.deliveries.iter().take(self.loaded_count(max)).take_while(is_ready);
         let ready = ready.take_while(|item| item.sharing() != ends_turn);

@@ -15,6 +15,7 @@ use crate::health::IssueKind;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::Identity;
+use crate::message::stand_in::is_stand_in;
 use crate::queue_format::DecodedEntry;
 use crate::queue_format::empty_key_order;
 use crate::store::queue::Taken;
@@ -61,9 +62,15 @@ impl QueueSource<'_> {
         };
         // An entry without an ordering key has the hash of its ID.
         let has_order = place.order != xxh3_64(id.as_bytes());
-        let is_keyless = decoded.as_ref().is_some_and(|decoded| {
-            kind == EntryKind::Stored && place.order == empty_key_order(decoded.delivery.position().source())
+        let is_keyless = decoded.as_ref().is_some_and(|decoded| match kind {
+            EntryKind::Stored => place.order == empty_key_order(decoded.delivery.position().source()),
+            // This is an outbox message that only its record key orders.
+            _ => decoded.key_and_fingerprint.is_none() && decoded.delivery.key().is_none(),
         });
+        let stored_key = decoded.as_ref().and_then(|decoded| decoded.key_and_fingerprint.as_ref());
+        // The IDs of plain jobs come from their producers.
+        let has_stand_in_id = self.shared.flow.message_identifier().is_some()
+            && stored_key.is_some_and(|(key, _)| is_stand_in(key.id().as_str()));
         let is_placeholder = is_first && placeholder::is_marked(&history);
         let entry = Arc::new(QueuedEntry {
             kind,
@@ -71,6 +78,7 @@ impl QueueSource<'_> {
                 && !is_keyless
                 && kind != EntryKind::Redriven
                 && self.shared.flow.dead_letter_holds_key(),
+            has_stand_in_id,
             has_other_source: kind == EntryKind::Stored
                 && decoded
                     .as_ref()

@@ -15,7 +15,7 @@ use crate::error::StoreError;
 use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
 use crate::message::id::DedupKey;
 use crate::operator::Operator;
-use crate::queue_format::entry_id;
+use crate::queue_format::{entry_id, successors};
 use crate::store::queue::{EntryId, History, Verdict};
 use crate::task;
 
@@ -54,7 +54,11 @@ impl QueueAck {
     pub(super) fn check_placeholder(self, key: DedupKey) {
         let in_flight = Arc::clone(&self.in_flight);
         task::spawn(async move {
-            let verdict = in_flight.check(&key).await.unwrap_or_else(|error| {
+            let checked = match self.entry.has_stand_in_id {
+                true => in_flight.check_stand_in(&key).await,
+                false => in_flight.check(&key).await,
+            };
+            let verdict = checked.unwrap_or_else(|error| {
                 tracing::warn!(%key, %error, "a dead letter can't be checked, so it goes on holding its key");
                 in_flight.keep_holding()
             });
@@ -69,6 +73,26 @@ impl InFlightEntries {
             u32::try_from(self.dead_letters.held_keys.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
         let delay = INTERVAL_PER_KEY.saturating_mul(held_keys).clamp(CHECK_INTERVAL, MAX_INTERVAL);
         Verdict::Wait { delay, history: placeholder::history() }
+    }
+
+    /// A redrive stores the successors before it removes the dead letter, so they are read after it.
+    async fn check_stand_in(&self, key: &DedupKey) -> Result<Verdict, StoreError> {
+        let store = &self.store;
+        let verdict = self.check(key).await?;
+        if verdict != Verdict::Done {
+            return Ok(verdict);
+        }
+        // The record has the retention of a holder, and no duplicate will ever have its ID.
+        if store.call(store.get(key)).await?.is_some_and(|record| matches!(record.phase, Phase::Failed(_))) {
+            store.call(store.forget(key)).await?;
+        }
+        for successor in successors::read(store, key).await? {
+            let verdict = self.check(&successor).await?;
+            if verdict != Verdict::Done {
+                return Ok(verdict);
+            }
+        }
+        Ok(Verdict::Done)
     }
 
     async fn check(&self, key: &DedupKey) -> Result<Verdict, StoreError> {
