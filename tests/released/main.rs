@@ -16,6 +16,8 @@ mod rolling_upgrade;
 mod stored_data;
 
 // These modules generated the test data, and must give the same results with the current code.
+#[path = "make/src/auctions.rs"]
+mod auctions;
 #[path = "make/src/broker_ids.rs"]
 mod broker_ids;
 #[path = "make/src/derived_ids.rs"]

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Writes data/<version> with the code of a release, for example:
-#   sh tests/released/make.sh 0.1.10 a0695e54
+#   sh tests/released/make.sh 0.2.0 d991f484
 # It starts its own PostgreSQL, MariaDB, Redis, NATS and Mosquitto servers. `cargo xtask setup` installs them.
 # EINMAL_RELEASED_MAKE names a generator that is already built with that code.
 set -eu

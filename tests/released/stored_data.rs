@@ -1,6 +1,7 @@
 //! Checks that the current code reads the stores that the releases wrote, and computes the same message IDs and
 //! fingerprints.
 
+mod auctions;
 mod brokers;
 mod embedded;
 mod postgres;
@@ -46,13 +47,16 @@ enum Release {
     V0_1_9,
     /// Version 0.1.10 changed no format.
     V0_1_10,
+    /// Version 0.2.0 added the jobs of dead-letter hooks, doubts, held timers and the positions in logs.
+    V0_2_0,
 }
 
 impl Release {
     /// Returns this release and all later ones.
     fn and_later(self) -> impl Iterator<Item = Self> {
         use Release::*;
-        let all = [V0_1_0, V0_1_1, V0_1_2, V0_1_3, V0_1_4, V0_1_5, V0_1_6, V0_1_7, V0_1_8, V0_1_9, V0_1_10];
+        let all =
+            [V0_1_0, V0_1_1, V0_1_2, V0_1_3, V0_1_4, V0_1_5, V0_1_6, V0_1_7, V0_1_8, V0_1_9, V0_1_10, V0_2_0];
         all.into_iter().filter(move |release| *release >= self)
     }
 
@@ -73,6 +77,7 @@ impl Release {
             Self::V0_1_8 => "released/data/0.1.8",
             Self::V0_1_9 => "released/data/0.1.9",
             Self::V0_1_10 => "released/data/0.1.10",
+            Self::V0_2_0 => "released/data/0.2.0",
         })
     }
 

@@ -99,12 +99,19 @@ async fn postgres_dump_of_0_1_10_is_migrated_without_disturbing_its_workers_and_
     migrate_and_check(Release::V0_1_10).await;
 }
 
+#[tokio::test]
+async fn postgres_dump_of_0_2_0_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
+    migrate_and_check(Release::V0_2_0).await;
+}
+
 async fn migrate_and_check(release: Release) {
     let Some(server) = Server::find("postgres_dump_of_a_release_is_migrated").await else { return };
     let (released, database) = server.restore(release).await;
     let client = connect(&database).await;
-    let refusal = PostgresStore::connect(PostgresConfig::new(&database).unwrap()).await.err().unwrap();
-    assert!(refusal.to_string().contains("lacks additive migrations"), "{refusal:?}");
+    if release < Release::V0_2_0 {
+        let refusal = PostgresStore::connect(PostgresConfig::new(&database).unwrap()).await.err().unwrap();
+        assert!(refusal.to_string().contains("lacks additive migrations"), "{refusal:?}");
+    }
     let before = seen_by_released_workers(&client, &released).await;
     migrate(&PostgresConfig::new(&database).unwrap()).await.unwrap();
     for (after, before) in seen_by_released_workers(&client, &released).await.iter().zip(&before) {

@@ -17,7 +17,7 @@ use http_body_util::{BodyExt, Full};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use super::{Release, ReleasedStore, waiting};
+use super::{Release, ReleasedStore, auctions, waiting};
 use crate::service::{self, Effects, until};
 use crate::waiting::{PADDING, until_queue_length};
 
@@ -54,6 +54,10 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
     if released.release >= Release::V0_1_4 {
         waiting::from_broker(store, "parcels", PADDING).boxed_local().await;
         new_actors.push("today");
+    }
+    if released.release >= Release::V0_2_0 {
+        auctions::finish(store).boxed_local().await;
+        new_actors.extend(["today", "today"]);
     }
 
     // Only the message and the job that are delayed for years remain, and new audit entries follow the old ones.

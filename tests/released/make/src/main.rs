@@ -1,10 +1,12 @@
 //! Generates the stores and the lists of IDs in `../data`, using the release that it is built against. `make.sh` runs it.
 #![allow(unreachable_pub, reason = "the tests include these modules too")]
 
+mod auctions;
 mod broker_ids;
 mod derived_ids;
 mod entry_points;
 mod format_ids;
+mod held_auctions;
 mod ids;
 mod nested_route;
 mod recording_store;
@@ -119,6 +121,8 @@ async fn continue_embedded<E: Engine>(directory: &Path) -> Result<()> {
 
 async fn open_embedded<E: Engine>(directory: &Path) -> Result<RecordingStore<EmbeddedStore<E>>> {
     let config = EmbeddedConfig::builder(directory.join("store")).log_bytes(64 << 10).cache_bytes(1 << 20);
+    // As in the tests. The time since 0.1.0 would otherwise extend its records in `records.jsonl`.
+    let config = config.count_downtime(true);
     Ok(RecordingStore::new(EmbeddedStore::open(config.build()?).await?))
 }
 

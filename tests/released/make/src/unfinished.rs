@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::service::{self, Effects, TEN_YEARS, policy, until};
-use crate::waiting;
+use crate::{held_auctions, waiting};
 
 /// A delay that is still pending when the data is written, and has passed when a test runs.
 const SHORT_DELAY: Duration = Duration::from_secs(30);
@@ -32,6 +32,7 @@ const SHORT_DELAY: Duration = Duration::from_secs(30);
 pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result<()> {
     Box::pin(waiting_messages(store)).await?;
     Box::pin(shared_payloads(store)).await?;
+    Box::pin(held_auctions::leave(store)).await?;
     indexed_dead_letters(store).await?;
     paused_jobs(store).await?;
     jobs(store).await?;
