@@ -94,7 +94,12 @@ pub(crate) fn notice(values: &Params) -> Markup {
             ];
             all.into_iter().flatten().collect::<Vec<_>>().join(" ")
         }
-        "archive" => format!("Archived: {dead_letters}."),
+        "archive" => {
+            let skipped = number("left").map(|left| {
+                format!(" Skipped, because a redrive is running them or they were gone: {left}.")
+            });
+            format!("Archived: {dead_letters}.{}", skipped.unwrap_or_default())
+        }
         "unarchive" => format!("Restored from the archive: {dead_letters}."),
         "delete" => format!("Deleted: {dead_letters}."),
         "cancel-requested" => "The running job was asked to stop. It may still finish.".to_owned(),

@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use einmal::__private::{decide_with_rerun, supports_reruns};
+use einmal::__private::{decide_with_rerun, find_in_flight, supports_reruns};
 use einmal::DedupKey;
-use einmal::operator::{Decided, Decision};
+use einmal::operator::{Decided, Decision, Selection};
 use serde_json::json;
 
 use crate::args::{GlobalArgs, KeyArgs, OfflineCommand};
@@ -78,11 +78,11 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         let key_name = text::describe_key(&key);
         let history = store.operator.history(&key).await?;
         let suggest_redrive = || {
-            if let Some(command) =
-                redrive::suggest_command(&key, &history).filter(|_| decision != Decision::Fail)
+            if let Some(command) = redrive::suggest_command(&key, &history, store.operator.now())
+                .filter(|_| decision != Decision::Fail)
             {
                 errln!(
-                    "This message is a dead letter, and {action} does not run it. To run it again, redrive it:\n  {command}"
+                    "This message is a dead letter, and {action} does not run it. To run it again, redrive it:\n{command}"
                 );
             }
         };
@@ -193,6 +193,8 @@ pub(crate) async fn move_dead_letters(
     };
     let filter = args.filter.filter(archive_action != ArchiveAction::Archive)?;
     let actor = args.confirmation.audit.actor();
+    // Whether the dead letters that remain unchanged have been explained.
+    let mut is_explained = false;
     // Returns how many dead letters were selected, and how many of those were changed.
     let work = async |store: &mut Store| {
         dead_letters::check_queue(store)?;
@@ -202,8 +204,18 @@ pub(crate) async fn move_dead_letters(
             dead_letters::explain_no_match(store, &filter).await?;
             return Ok((0, 0));
         }
+        let in_flight = explain_in_flight(store, &selection).await?;
+        if in_flight == selection.len() {
+            errln!("Nothing was changed.");
+            return Ok((selection.len() as u64, 0));
+        }
+        let part = if in_flight > 0 {
+            format!("the other {} of ", selection.len() - in_flight)
+        } else {
+            String::new()
+        };
         errln!(
-            "Store: {}\nAbout to {action} {}:\n{}\n{effect}",
+            "Store: {}\nAbout to {action} {part}{}:\n{}\n{effect}",
             store.name,
             text::count_dead_letters(selection.len()),
             dead_letters::describe_errors(&selection)
@@ -211,12 +223,18 @@ pub(crate) async fn move_dead_letters(
         for warning in store.operator.describe_pending_redrives(&selection).await? {
             errln!("Warning: {}", text::sanitize(warning));
         }
+        if !store.confirm(global, &args.confirmation, "Continue?").await? {
+            return Ok((selection.len() as u64, 0));
+        }
         let count = match archive_action {
-            _ if !store.confirm(global, &args.confirmation, "Continue?").await? => 0,
             ArchiveAction::Archive => store.operator.archive(&selection, &actor).await?,
             ArchiveAction::Unarchive => store.operator.unarchive(&selection, &actor).await?,
             ArchiveAction::Delete => store.operator.delete(&selection, &actor).await?,
         };
+        if count < selection.len() as u64 {
+            // A redrive can have started others while the operator was reading.
+            is_explained = explain_in_flight(store, &selection).await? > 0;
+        }
         Ok((selection.len() as u64, count))
     };
     let (selected, count) = store::with_store(global, work).await?;
@@ -227,10 +245,18 @@ pub(crate) async fn move_dead_letters(
     }
     Ok(match count {
         0 => Exit::NotDone,
+        _ if is_explained => Exit::Partial,
         _ if count < selected => {
             errln!("Someone else had already removed {}.", text::count_dead_letters(selected - count));
             Exit::Partial
         }
         _ => Exit::Success,
     })
+}
+
+/// Says that the dead letters which a redrive is running stay, and returns their number.
+async fn explain_in_flight(store: &Store, selection: &Selection) -> Result<usize> {
+    let Some(found) = find_in_flight(&store.operator, selection).await? else { return Ok(0) };
+    errln!("{}", text::sanitize_with_limit(found.explanation.as_bytes(), usize::MAX));
+    Ok(found.count)
 }

@@ -12,6 +12,7 @@ use crate::args::GlobalArgs;
 use crate::confirm::ConfirmArgs;
 use crate::exit::Exit;
 use crate::output::{errln, json, outln};
+use crate::redrive::Suggestion;
 use crate::store::{self, Store};
 use crate::text::sanitize;
 use crate::{filter, redrive, scope, text};
@@ -51,6 +52,12 @@ pub(crate) async fn run(global: &GlobalArgs, args: &CompleteStepArgs) -> Result<
             step.key
         );
         errln!("The step is never called again, and the handler continues with your result.");
+        if let Some(command) = redrive_with_hook(&store.operator, &key).await? {
+            errln!(
+                "This command will not redrive its dead letter, so a key that it holds stays held. Afterwards, archive \
+                 the dead letter, or run:\n{command}"
+            );
+        }
         if !store.confirm(global, &args.confirmation, "Did the step take effect?").await? {
             return Ok(Exit::NotDone);
         }
@@ -65,6 +72,10 @@ pub(crate) async fn run(global: &GlobalArgs, args: &CompleteStepArgs) -> Result<
         if !global.json {
             outln!("Done: completed {name}.");
         }
+        if let Some(command) = redrive_with_hook(&store.operator, &key).await? {
+            errln!("The message was not redriven. To let it continue, run:\n{command}");
+            return report(global, &key, args, decided, &[]).map(|_| Exit::Partial);
+        }
         let redrives = redrive_dead_letter(&store.operator, &key, &actor).await?;
         match redrives.first() {
             Some(id) => errln!("Started redrive {id}. {}", redrive::DETACHED_HINT),
@@ -75,6 +86,13 @@ pub(crate) async fn run(global: &GlobalArgs, args: &CompleteStepArgs) -> Result<
         report(global, &key, args, decided, &redrives)
     };
     store::with_store(global, work).await
+}
+
+/// Returns the command for a dead letter that has made a job. Only the operator knows whether that job has undone the
+/// finished steps.
+async fn redrive_with_hook(operator: &Operator, key: &DedupKey) -> Result<Option<Suggestion>> {
+    let command = redrive::suggest_command(key, &operator.history(key).await?, operator.now());
+    Ok(command.filter(|command| command.exclusions.is_hooked))
 }
 
 /// Returns the IDs of the redrives that it has started.

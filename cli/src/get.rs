@@ -383,7 +383,7 @@ async fn print(
         outln!("\nActions on groups that may have included this message");
         audit_table(&group_actions).print()?;
     }
-    let command = redrive::suggest_command(dedup_key, history);
+    let command = redrive::suggest_command(dedup_key, history, operator.now());
     // An HTTP request has no dead letter, and waits for the operator all the same.
     let is_idle_request = dedup_key.scope().as_str().starts_with("http:")
         && history.stored.is_none()
@@ -392,7 +392,7 @@ async fn print(
         suggest_for_steps(dedup_key, &history.steps);
     }
     if let Some(command) = command {
-        errln!("\nTo run it again once the cause is fixed:\n  {command}");
+        errln!("\nTo run it again once the cause is fixed:\n{command}");
     }
     Ok(())
 }

@@ -5,15 +5,16 @@ mod follow;
 mod payload;
 mod status;
 
+use std::fmt;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use einmal::__private::adapt::UNREADABLE;
-use einmal::__private::{describe_overtaken, parked_again, remove_old_doubts};
+use einmal::__private::{Exclusions, describe_overtaken, parked_again, remove_old_doubts};
 use einmal::operator::{
     Group, KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
 };
-use einmal::{DedupKey, MessageId};
+use einmal::{DedupKey, MessageId, Timestamp};
 use serde::Serialize;
 
 pub(crate) use self::follow::DETACHED_HINT;
@@ -324,15 +325,29 @@ async fn preview(
     Ok((estimate.preview, (!estimate.is_exact).then_some(estimate.checked)))
 }
 
+/// The command that runs one message again.
+pub(crate) struct Suggestion {
+    command: String,
+    pub(crate) exclusions: Exclusions,
+}
+
+/// Shows the command on an indented line, and then what its flags risk.
+impl fmt::Display for Suggestion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "  {}{}", self.command, self.exclusions.flags())?;
+        self.exclusions.warning().map_or(Ok(()), |warning| write!(f, "\n{warning}"))
+    }
+}
+
 /// Returns the command that runs the message with `key` again, if it has a dead letter that can be redriven.
-pub(crate) fn suggest_command(key: &DedupKey, history: &KeyHistory) -> Option<String> {
-    let dead_letter = history.redrivable.as_ref()?;
-    let (flag, value) = if history.letters.len() == 1 {
-        ("--id", key.id().as_str())
-    } else {
-        ("--dead-letter", &**dead_letter)
-    };
-    Some(format!("einmal redrive --scope {} {flag} {}", shell_word(key.scope().as_str()), shell_word(value)))
+pub(crate) fn suggest_command(key: &DedupKey, history: &KeyHistory, now: Timestamp) -> Option<Suggestion> {
+    let id = history.redrivable.as_ref()?;
+    let dead_letter = history.letters.iter().find(|found| found.id == *id && !found.is_archived)?;
+    let (flag, value) =
+        if history.letters.len() == 1 { ("--id", key.id().as_str()) } else { ("--dead-letter", &**id) };
+    let command =
+        format!("einmal redrive --scope {} {flag} {}", shell_word(key.scope().as_str()), shell_word(value));
+    Some(Suggestion { command, exclusions: Exclusions::new(dead_letter, now) })
 }
 
 /// Describes the preview with one line for each category of dead letters. Empty categories are omitted, except for
@@ -387,7 +402,7 @@ fn describe_preview(preview: &Preview, calls_again: bool) -> String {
         (
             preview.hooked,
             "will be skipped: the consumer's `on_dead_letter` job may have undone its steps, so it runs only with \
-             --include-hooked. If it holds its key, archive it",
+             --include-hooked. A key that it holds stays held until you pass that flag or archive it",
         ),
         (unreadable, "will be skipped: the dead letter can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),

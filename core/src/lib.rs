@@ -197,6 +197,7 @@ pub mod __private {
     pub use crate::operator::endpoints::{
         endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,
     };
+    pub use crate::operator::exclusions::Exclusions;
     pub use crate::operator::keys::is_cancelled;
     pub use crate::operator::listing::without_payloads;
     pub use crate::operator::logouts::{MAX_LOGOUTS, is_logged_out, record_logout};
@@ -210,6 +211,7 @@ pub mod __private {
     pub use crate::operator::queues::{ONLY_COPY_WARNING, is_destination, is_only_copy};
     pub use crate::operator::redrive::candidate::parked_again;
     pub use crate::operator::redrive::explain_redrive_wait;
+    pub use crate::operator::redrive::in_flight::{InFlightDeadLetters, find_in_flight};
     pub use crate::operator::redrive::overtaken::describe_overtaken;
     pub use crate::operator::replace::Replacement;
     pub use crate::operator::scope_names::find_scope;

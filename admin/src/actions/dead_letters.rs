@@ -1,7 +1,7 @@
 //! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
-use einmal::__private::{describe_overtaken, parked_again};
+use einmal::__private::{describe_overtaken, find_in_flight, parked_again};
 use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
 use maud::{Markup, html};
 
@@ -125,8 +125,16 @@ impl ActionRequest {
             }
             DeadLetterAction::Archive => {
                 let redrives = context.operator().describe_pending_redrives(&selection).await?;
+                let in_flight = find_in_flight(context.operator(), &selection).await?;
                 html! {
-                    p { "The dead letters move to the archive and do not run. Nothing is deleted, and you can restore them later." }
+                    @if let Some(found) = &in_flight { p.notice.warn { (long_text(&found.explanation)) } }
+                    @if in_flight.as_ref().is_none_or(|found| found.count < selection.len()) {
+                        p {
+                            @if in_flight.is_some() { "The other" } @else { "The" }
+                            " dead letters move to the archive and do not run. Nothing is deleted, and you can restore them later. "
+                            "If one holds its key, the messages behind it run, which can't be undone."
+                        }
+                    }
                     @for redrive in redrives { p.notice.warn { (long_text(redrive)) } }
                 }
             }
@@ -204,7 +212,9 @@ async fn perform(context: RequestContext) -> PageResult {
         }
     };
     let list = params.only(&["archived"]).link("letters");
-    Ok(redirect_with_counts(&list, action.name_and_label().0, Params::new("n", moved.to_string())))
+    let left = (selection.len() as u64).saturating_sub(moved);
+    let counts = Params::new("n", moved.to_string()).with("left", left.to_string());
+    Ok(redirect_with_counts(&list, action.name_and_label().0, counts))
 }
 
 /// Renders warnings about a selection that has several causes, or whose workers are paused.

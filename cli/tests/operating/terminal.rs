@@ -11,6 +11,8 @@ mod erasure;
 mod expiry;
 #[cfg(feature = "serve")]
 mod held_jobs;
+#[cfg(feature = "serve")]
+mod held_keys;
 mod large_payloads;
 mod missing_ids;
 mod output;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::audit::groups::Covered;
+use super::redrive::in_flight::OpenPlans;
 use super::{Actor, DeadLetterInfo, Operator, Result, Selection, Task, join_calls};
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError};
@@ -17,6 +18,13 @@ use crate::store::system_tables::{archive_queue, encoding_error};
 
 /// The number of dead letters that are moved or deleted in one step.
 const BATCH_SIZE: usize = 256;
+
+/// What a move does with the dead letters that a redrive is running.
+#[derive(Clone, Copy)]
+pub(super) enum InFlight {
+    Leave,
+    Move,
+}
 
 /// A row of the archive. This is a stored format.
 #[derive(Serialize, Deserialize)]
@@ -47,22 +55,28 @@ pub(super) fn complete_start(start: &[u8]) -> Option<Bytes> {
 }
 
 impl Operator {
-    /// Moves dead letters into the archive, and returns how many still existed. Their keys stay marked as failed.
+    /// Moves dead letters into the archive, and returns how many it has moved. Their keys stay marked as failed.
+    ///
+    /// A dead letter that a redrive is running stays in place, because archiving would not stop its message.
     ///
     /// # Errors
     /// When the store fails, or the selection is from the archive.
     pub async fn archive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin_action("archive", selection, false, actor).await?;
-        Ok(self.move_to_archive(selection).await?)
+        Ok(self.move_to_archive(selection, InFlight::Leave).await?)
     }
 
-    pub(super) async fn move_to_archive(&self, selection: &Selection) -> Result<u64, StoreError> {
+    pub(super) async fn move_to_archive(
+        &self,
+        selection: &Selection,
+        in_flight: InFlight,
+    ) -> Result<u64, StoreError> {
         let destination = |queue: &QueueName, row: &Listed| {
             let archived =
                 Archived { queue: queue.to_string(), at: self.now_minus(row.age), body: row.body.clone() };
             Some((archive_queue(), postcard::to_vec(&archived).ok()?.into()))
         };
-        self.move_all(selection, destination).await
+        self.move_all(selection, in_flight, destination).await
     }
 
     /// Moves archived dead letters back to their queues, and returns how many still existed.
@@ -71,7 +85,9 @@ impl Operator {
     /// When the store fails, or the selection is not from the archive.
     pub async fn unarchive(&self, selection: &Selection, actor: &Actor) -> Result<u64> {
         self.begin_action("unarchive", selection, true, actor).await?;
-        Ok(self.move_all(selection, |_, row| unpack(row).map(|(queue, _, body)| (queue, body))).await?)
+        Ok(self
+            .move_all(selection, InFlight::Move, |_, row| unpack(row).map(|(queue, _, body)| (queue, body)))
+            .await?)
     }
 
     /// Deletes archived dead letters and their steps permanently, and returns how many still existed.
@@ -125,14 +141,20 @@ impl Operator {
     async fn move_all(
         &self,
         selection: &Selection,
+        in_flight: InFlight,
         destination: impl Fn(&QueueName, &Listed) -> Option<(QueueName, Bytes)> + Sync,
     ) -> Result<u64, StoreError> {
         let mut moved = 0;
         let mut done = 0;
         for (from, part) in &selection.parts {
+            let plans = match in_flight {
+                InFlight::Leave => OpenPlans::read(self, from).await?,
+                InFlight::Move => OpenPlans::default(),
+            };
             let mut rows = self.rows_by_number(from, part.numbers());
             let mut remaining = part.dead_letters.iter().peekable();
             while remaining.peek().is_some() {
+                let left = plans.in_flight(self).await?;
                 let mut numbers = Vec::new();
                 let mut writes = Vec::new();
                 let mut bytes = 0;
@@ -140,7 +162,9 @@ impl Operator {
                     remaining.next_if(|_| numbers.len() < BATCH_SIZE && bytes < MAX_BYTES)
                 {
                     done += 1;
-                    let Some(row) = rows.seek(*number).await? else { continue };
+                    let Some(row) = rows.seek(*number).await?.filter(|_| !left.contains(number)) else {
+                        continue;
+                    };
                     let (queue, body) = destination(from, &row).ok_or_else(encoding_error)?;
                     let order = Content::decode(&body).unwrap_or_default().order_hash(row.id);
                     bytes += body.len();

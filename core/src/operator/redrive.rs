@@ -5,6 +5,7 @@
 //! - `identify` finds the ID of a dead letter that has none.
 //! - `split` holds the events of a message that has several.
 //! - `redrivability` explains that decision to an operator.
+//! - `in_flight` finds the dead letters that a redrive is running.
 //! - `order` restores the order of each key.
 //! - `overtaken` warns about the dead letters that newer messages have overtaken.
 //! - `progress` tracks the counts and the rate limit.
@@ -18,6 +19,7 @@
 
 pub(crate) mod candidate;
 mod identify;
+pub(crate) mod in_flight;
 pub(crate) mod log;
 mod order;
 pub(crate) mod overtaken;
@@ -69,7 +71,8 @@ pub struct RedriveOptions {
     /// and starts another dead letter for each message that snoozes.
     pub rate: u32,
     /// The redrive halts when more than this percentage of a ramp step, or of 100 later runs, fails again. The
-    /// default is 20.
+    /// default is 20. A message that is parked for an [old doubt](Preview::in_doubt) counts neither as a run nor as a
+    /// failure here.
     pub max_failed: u8,
     /// The ID to assign to a single dead letter that [has none of its own](DeadLetterKind::NeedsId), or whose ID was
     /// [reused](Redrivability::IdReused).

@@ -3,6 +3,7 @@
 //! The correction is a dead letter with the same IDs. It is stored before the original moves into the archive, so a
 //! crash can leave both, but loses neither, and a key that the dead letter holds is never released.
 
+use super::archive::InFlight;
 use super::{Actor, DeadLetterInfo, DeadLetterKind, Filter, Operator, OperatorError, Result, Selection};
 use crate::error::InvalidSetting;
 use crate::message::format::is_unsplit_event;
@@ -65,7 +66,7 @@ impl Replacement {
         let what = format!("the payload of {}; the original is in the archive", selection.description());
         operator.record(actor, "replace", what, selection.key.as_ref()).await?;
         operator.call(operator.queue()?.bury(entry, row.reason.unwrap_or_default(), row.history)).await?;
-        operator.move_to_archive(&selection).await?;
+        operator.move_to_archive(&selection, InFlight::Move).await?;
         let filter = Filter { scope: Some(original.scope), ..Filter::default() };
         let mut corrected = operator.select_ids(&filter, &[original.id]).await?;
         // A recreated topic can have left an older dead letter with the same ID.

@@ -9,6 +9,7 @@ use super::steps::StoredStep;
 use crate::claim::Claim;
 use crate::clock::Timestamp;
 use crate::message::fingerprint::Fingerprint;
+use crate::outcome::FailReason;
 
 const VERSION: u8 = 1;
 /// A claim numbers its writes from here if it stores a doubt before each call. A step with such a revision shows that
@@ -92,6 +93,14 @@ pub(crate) struct Doubt {
     pub(crate) since: Timestamp,
     /// When the provider may forget the key. It is stored for operators, who don't know the worker's policy.
     until: Timestamp,
+}
+
+/// Follows the step's name in the reason for which an old doubt parks its message. This is a stored format.
+pub(crate) const OLD_DOUBT: &str = "has been in doubt for longer than `key_lifetime`";
+
+/// Returns whether an old doubt has parked a message, as opposed to its handler.
+pub(crate) fn is_old_doubt(reason: &FailReason) -> bool {
+    matches!(reason, FailReason::Parked(text) if text.starts_with("the step \"") && text.contains(OLD_DOUBT))
 }
 
 impl Doubt {

@@ -24,7 +24,7 @@ use crate::flow::Flow;
 use crate::operator::Operator;
 use crate::operator::markers::Marker;
 use crate::operator::redrive::candidate::{Candidate, Candidates, RedriveDecision};
-use crate::operator::redrive::progress::{MAX_IN_FLIGHT, Progress};
+use crate::operator::redrive::progress::{MAX_IN_FLIGHT, Progress, RunOutcome};
 use crate::operator::redrive::split::Split;
 use crate::operator::redrive::{DONE, HALTED, Plan, STOPPED, delta_decode, plan_key, short_id};
 use crate::queue_format::{accept_redriven, entry_id};
@@ -32,6 +32,7 @@ use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{
     self, AcceptAnswer, History, MAX_BYTES, NoteRequest, QueueName, Shard, Take, Taken,
 };
+use crate::store::step_value::is_old_doubt;
 use crate::store::system_tables::{encoding_error, find, redrive_queue};
 
 /// The lease on a queue's redrives. If their worker dies, another worker takes over after this time.
@@ -284,9 +285,12 @@ impl Execution<'_> {
             if let Some(runs) = self.runs.get_mut(&index) {
                 runs.is_snoozing |= record.as_ref().is_some_and(is_snoozing);
             }
-            let has_failed = match record {
-                Some(Record { phase: Phase::Completed(_), .. }) => false,
-                Some(Record { phase: Phase::Failed(_), .. }) => true,
+            let outcome = match record {
+                Some(Record { phase: Phase::Completed(_), .. }) => RunOutcome::Done,
+                Some(Record { phase: Phase::Failed(failed), .. }) if is_old_doubt(&failed.reason) => {
+                    RunOutcome::InDoubt
+                }
+                Some(Record { phase: Phase::Failed(_), .. }) => RunOutcome::Failed,
                 Some(record) if record.is_accepted() => continue,
                 // If the entry still exists, a duplicate from the broker has touched the key. Otherwise the handler
                 // ignored the message.
@@ -297,15 +301,15 @@ impl Execution<'_> {
                 {
                     continue;
                 }
-                _ => false,
+                _ => RunOutcome::Done,
             };
             if let Some(runs) = self.runs.get_mut(&index) {
                 runs.keys.retain(|other| *other != key);
-                runs.has_failed |= has_failed;
+                runs.outcome = runs.outcome.max(outcome);
             }
         }
         for (&index, runs) in self.runs.iter().filter(|(_, runs)| runs.keys.is_empty()) {
-            self.progress.record_outcome(runs.has_failed, &self.plan.options);
+            self.progress.record_outcome(runs.outcome, &self.plan.options);
             self.progress.close(index);
         }
         self.runs.retain(|_, runs| !runs.keys.is_empty());
@@ -356,6 +360,7 @@ impl Execution<'_> {
             if self.progress.next == from {
                 return Ok(());
             }
+            self.drop_removed(&mut batch).await?;
             let records = self
                 .operator
                 .records(batch.iter().map(|(_, dead_letter)| &dead_letter.key).collect())
@@ -373,6 +378,20 @@ impl Execution<'_> {
                 }
             }
         }
+    }
+
+    /// Counts as gone the dead letters of `batch` that were removed after they had been read ahead, which can be hours
+    /// ago. An operator who archives one is told that it does not run, and its key has moved on.
+    async fn drop_removed(&mut self, batch: &mut Vec<(u32, Candidate)>) -> Result<(), StoreError> {
+        let number_of = |index: u32| self.numbers.get(index as usize).copied();
+        let mut numbers: Vec<_> = batch.iter().filter_map(|(index, _)| number_of(*index)).collect();
+        numbers.sort_unstable();
+        let removed = self.operator.removed_rows(&self.queue, &numbers).await?;
+        let is_removed = |index: u32| number_of(index).is_some_and(|number| removed.contains(&number));
+        for _ in batch.extract_if(.., |(index, _)| is_removed(*index)) {
+            self.progress.gone += 1;
+        }
+        Ok(())
     }
 
     /// Enqueues the messages in `to_accept`.
@@ -434,7 +453,8 @@ impl Execution<'_> {
                     self.next_at += Duration::from_secs(1) / self.plan.options.rate.max(1);
                     self.log.push(event.log_entry(), self.operator.store.clock.monotonic());
                 }
-                self.runs.insert(index, Runs { has_failed: !refused.is_empty(), ..Runs::new(accepted) });
+                let outcome = if refused.is_empty() { RunOutcome::Done } else { RunOutcome::Failed };
+                self.runs.insert(index, Runs { outcome, ..Runs::new(accepted) });
                 return Ok(());
             }
             Some(_) => self.end_without_run(index),

@@ -17,7 +17,7 @@ use crate::admin_ui::browser::Browser;
 use crate::admin_ui::server::{Server, TOKEN};
 use crate::harness::{Deployment, StoreKind, until};
 
-struct NoBroker;
+pub(super) struct NoBroker;
 
 impl Adapter for NoBroker {
     type Letters = ();

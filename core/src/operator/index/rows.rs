@@ -119,6 +119,25 @@ impl Operator {
         }
     }
 
+    /// Returns those of `numbers` whose dead letters have left `queue`. A store that can't read by number reports none.
+    pub(crate) async fn removed_rows(
+        &self,
+        queue: &QueueName,
+        numbers: &[u64],
+    ) -> Result<Vec<u64>, StoreError> {
+        let mut removed = Vec::new();
+        let mut unread = numbers;
+        while !unread.is_empty() {
+            let rows =
+                self.call(self.queue()?.__private_read_dead_letter_starts(queue, unread.to_vec())).await?;
+            let Some(rows) = rows.filter(|rows| !rows.is_empty()) else { break };
+            removed
+                .extend(unread.iter().zip(&rows).filter(|(_, row)| row.is_none()).map(|(number, _)| *number));
+            unread = unread.get(rows.len()..).unwrap_or_default();
+        }
+        Ok(removed)
+    }
+
     /// Returns the numbers of all dead letters of `queue`, or `None` if the store can't list them.
     pub(crate) async fn numbers(&self, queue: &QueueName) -> Result<Option<Vec<u64>>, StoreError> {
         let mut all = Vec::new();

@@ -34,14 +34,32 @@ pub(crate) struct Progress {
     pub(crate) gone: u32,
     failed_in_step: u32,
     pub(crate) is_halted: bool,
+    /// How many of `failed` were parked for an old doubt. It follows the other fields in the note, where 0.2.0 neither
+    /// writes nor reads it.
+    #[serde(skip)]
+    in_doubt: u32,
+}
+
+/// How the runs of a dead letter have ended. If it has several, the greatest value applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RunOutcome {
+    Done,
+    /// It was parked for an old doubt, as the preview said. That does not show whether the fix works, so it counts
+    /// neither towards a halt nor towards a step.
+    InDoubt,
+    Failed,
 }
 
 impl Progress {
     pub(crate) fn read(note: &[u8]) -> Option<Self> {
-        let read: Self = if note.is_empty() { Self::default() } else { postcard::from_bytes(note).ok()? };
+        if note.is_empty() {
+            return Some(Self::default());
+        }
+        let (read, rest) = postcard::take_from_bytes::<Self>(note).ok()?;
+        let in_doubt = postcard::from_bytes::<u32>(rest).unwrap_or_default().min(read.failed);
         let indexes =
             |deltas: &[u32]| delta_decode(deltas).map(|sum| u32::try_from(sum).ok()).collect::<Option<_>>();
-        Some(Self { open: indexes(&read.open)?, ended: indexes(&read.ended)?, ..read })
+        Some(Self { open: indexes(&read.open)?, ended: indexes(&read.ended)?, in_doubt, ..read })
     }
 
     /// Encodes the progress for the plan's note.
@@ -49,7 +67,7 @@ impl Progress {
         let mut ended = self.ended.clone();
         ended.sort_unstable();
         let encoded = Self { open: delta_encode(&self.open), ended: delta_encode(&ended), ..*self };
-        postcard::to_vec(&encoded).ok().map(Bytes::from)
+        postcard::to_vec(&(encoded, self.in_doubt)).ok().map(Bytes::from)
     }
 
     pub(crate) fn counts(&self, total: usize) -> RedriveCounts {
@@ -64,7 +82,7 @@ impl Progress {
     /// Describes the step of the next outcome: its size, the number of outcomes that it still needs, and its rate if
     /// it is a ramp step.
     fn step(&self) -> (u32, u32, Option<u32>) {
-        let mut outcomes = self.done + self.failed;
+        let mut outcomes = self.done + self.failed - self.in_doubt;
         for (size, rate) in RAMP {
             if outcomes < size {
                 return (size, size - outcomes, Some(rate));
@@ -101,7 +119,13 @@ impl Progress {
         self.ended.push(index);
     }
 
-    pub(crate) fn record_outcome(&mut self, has_failed: bool, options: &RedriveOptions) {
+    pub(crate) fn record_outcome(&mut self, outcome: RunOutcome, options: &RedriveOptions) {
+        if outcome == RunOutcome::InDoubt {
+            self.failed += 1;
+            self.in_doubt += 1;
+            return;
+        }
+        let has_failed = outcome == RunOutcome::Failed;
         let (size, outcomes_needed, _) = self.step();
         *(if has_failed { &mut self.failed } else { &mut self.done }) += 1;
         self.failed_in_step += u32::from(has_failed);
@@ -124,9 +148,10 @@ mod tests {
 
     fn progress_after(outcomes: impl IntoIterator<Item = bool>) -> Progress {
         let mut progress = Progress::default();
-        outcomes
-            .into_iter()
-            .for_each(|has_failed| progress.record_outcome(has_failed, &RedriveOptions::default()));
+        for has_failed in outcomes {
+            let outcome = if has_failed { RunOutcome::Failed } else { RunOutcome::Done };
+            progress.record_outcome(outcome, &RedriveOptions::default());
+        }
         progress
     }
 
@@ -159,6 +184,15 @@ mod tests {
     }
 
     #[test]
+    fn note_is_readable_by_and_from_0_2_0() {
+        let progress = progress_after([false, true]);
+        let old_note = postcard::to_vec(&progress).unwrap();
+        assert_eq!(Progress::read(&old_note).as_ref(), Some(&progress));
+        let new_note = Progress { in_doubt: 1, ..progress.clone() }.note().unwrap();
+        assert_eq!(postcard::from_bytes(&new_note), Ok(progress));
+    }
+
+    #[test]
     fn largest_progress_fits_in_a_note() {
         let max = to_u32(MAX_SELECTION);
         // The worst case: as many three-byte deltas as possible, followed by two-byte ones.
@@ -182,6 +216,7 @@ mod tests {
             gone,
             failed_in_step: 100,
             is_halted: true,
+            in_doubt: max,
         };
         let note = progress.note().unwrap();
         assert!(note.len() <= MAX_NOTE, "{}", note.len());

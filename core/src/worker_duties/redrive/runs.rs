@@ -8,13 +8,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::claim::{EndedBy, Phase, Record};
 use crate::message::id::DedupKey;
 use crate::operator::redrive::candidate::Candidate;
+use crate::operator::redrive::progress::RunOutcome;
 use crate::queue_format::redrive_key;
 
 /// The runs of one dead letter: that of its message, or one for each event.
 pub(super) struct Runs {
     /// The keys that have no outcome yet.
     pub(super) keys: Vec<DedupKey>,
-    pub(super) has_failed: bool,
+    /// The worst outcome so far.
+    pub(super) outcome: RunOutcome,
     /// Whether one of the keys was snoozing when it was last read.
     pub(super) is_snoozing: bool,
     /// The hashes of their ordering keys.
@@ -31,7 +33,7 @@ impl Runs {
                 orders.insert(xxh3_64(&ordering_key));
             }
         }
-        Self { keys, has_failed: false, is_snoozing: false, orders }
+        Self { keys, outcome: RunOutcome::Done, is_snoozing: false, orders }
     }
 }
 

@@ -3,6 +3,7 @@
 //! The first letter of a message's ID is its ordering key.
 
 mod held_keys;
+mod holders;
 mod jobs;
 mod redrive;
 

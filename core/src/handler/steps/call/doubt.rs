@@ -28,7 +28,7 @@ use crate::handler::steps::journal::{Entry, Fault, State};
 use crate::handler::steps::transaction::store_time;
 use crate::handler::{FailureKind, HeldClaim, Step, StepError, Steps};
 use crate::store::queued_entry::EntryKind;
-use crate::store::step_value::{Doubt, RECORDS_CALLS, StepState, StepValue};
+use crate::store::step_value::{Doubt, OLD_DOUBT, RECORDS_CALLS, StepState, StepValue};
 use crate::store::steps::{StepWrite, StoredStep};
 
 /// Calls cost no write during the first of this many parts of the key's lifetime, which is about an hour by default.
@@ -149,11 +149,11 @@ impl Call<'_> {
                 self.store_doubt(earlier).await?;
                 // Concurrent steps must store their doubts too, and none starts once the message is parked.
                 tokio::task::yield_now().await;
-                return Err(self.park(
-                    "has been in doubt for longer than `key_lifetime`, so another call could repeat its effect: ask \
-                     the provider about the key that `einmal get` shows. If the call took effect, run `einmal \
-                     complete-step`; if not, run `einmal redrive --call-again`, or `einmal force` for an HTTP request",
-                ));
+                return Err(self.park(&format!(
+                    "{OLD_DOUBT}, so another call could repeat its effect: ask the provider about the key that `einmal \
+                     get` shows. If the call took effect, run `einmal complete-step`; if not, run `einmal redrive \
+                     --call-again`, or `einmal force` for an HTTP request"
+                )));
             }
             let own = Doubt::new(now, lifetime);
             let records_in_advance = self.steps.journal().lock().revision >= RECORDS_CALLS;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use einmal::__private::{complete_step, remove_old_doubts};
 use einmal::Step;
-use einmal::operator::{Decided, Decision};
+use einmal::operator::{Decided, Decision, RedriveState};
 
 use super::*;
 
@@ -20,6 +20,12 @@ impl Fixture {
             let (effects, is_fixed) = (effects.clone(), is_fixed.load(Ordering::SeqCst));
             async move {
                 let id = context.key().id().as_str();
+                // These make no call, so they leave no doubt.
+                match id.split('-').next().unwrap() {
+                    "plain" if is_fixed => return Ok(()),
+                    "plain" | "parked" => return Err(Failure::park("needs a review")),
+                    _ => {}
+                }
                 let charge = async |step: Step| {
                     assert_eq!(step.key(), context.downstream_key("charge", 32)?);
                     if !is_fixed {
@@ -119,5 +125,24 @@ async fn completed_step_is_skipped_and_a_wrong_result_can_be_corrected() {
         assert_eq!(fixture.effects.lines(), ["ship a 7"]);
         let audit = format!("{:?}", fixture.operator.audit(99).await.unwrap());
         assert!(audit.contains("complete-step") && !audit.contains("PRIVATE"), "{audit}");
+    }
+}
+
+#[tokio::test]
+async fn parks_for_old_doubts_do_not_halt_a_redrive_and_a_handlers_parks_do() {
+    for (prefix, expected) in
+        [("plain", (RedriveState::Done, 4, 6)), ("parked", (RedriveState::Halted, 0, 9))]
+    {
+        let others = [1, 2, 3, 4].map(|number| format!("{prefix}-{number}"));
+        let ids: Vec<_> =
+            ["a", "b", "c", "d", "e", "f"].into_iter().chain(others.iter().map(String::as_str)).collect();
+        let fixture = Fixture::with_doubts(&ids).await;
+        fixture.skip_hours(24).await;
+        assert_eq!(fixture.preview_doubts().await, (4, 6));
+        let redrive = fixture.start_redrive(&fixture.select_all().await, RedriveOptions::default()).await;
+        let ended = fixture.wait_for_end(&redrive).await;
+        assert_eq!((ended.state, ended.counts.done), (expected.0, expected.1));
+        // The doubts take no slot of the ramp-up, whose first step has three.
+        assert!((6..=expected.2).contains(&ended.counts.failed), "{ended:?}");
     }
 }

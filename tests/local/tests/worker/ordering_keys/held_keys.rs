@@ -61,9 +61,10 @@ async fn held_key_is_reported_with_its_dead_letter_and_both_ways_out() {
          {filter}`, or skip it with `einmal archive {filter}`."
     );
     let retries = world.operator.retries(&format!("consumer:{SCOPE}")).await.unwrap();
-    assert_eq!(describe_holders(&retries), [expected]);
+    let [holder, correction] = &describe_holders(&retries)[..] else { panic!("{retries:?}") };
+    assert!(*holder == expected && correction.contains("--replace-payload"), "{holder} {correction}");
     assert_eq!(logs.messages("holds its key, and 2 messages wait behind it").len(), 1);
-    assert_degraded(&running, &["2 held; 1 dead letter holds its key", "redriven or archived"]);
+    assert_degraded(&running, &["1 holding dead letter (the oldest for", "2 held", "redriven or archived"]);
 }
 
 #[tokio::test]
