@@ -11,6 +11,9 @@
 //!
 //! Invariant: A message whose write the server loses meanwhile is stored again.
 //! Tested by `message_that_a_crash_of_the_server_loses_is_stored_again_before_its_ack`.
+//!
+//! Invariant: A rejected message whose dead letter the server loses meanwhile runs again.
+//! Tested by `rejected_message_runs_again_only_if_a_crash_of_the_server_loses_its_failure`.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -29,7 +32,7 @@ use crate::flow::Flow;
 use crate::flow::disposition::{Settled, Unsettled};
 use crate::health::IssueText;
 use crate::message::delivery::Position;
-use crate::store::queue::{EntryId, Handover, HandoverKind, HandoverResponse};
+use crate::store::queue::{EntryId, Handover, HandoverKind, HandoverResponse, History};
 use crate::unwind::caught_at;
 use crate::worker::Shared;
 use crate::worker::input::erased::AnyAck;
@@ -102,6 +105,18 @@ impl Write {
     }
 }
 
+/// Changes `request` so that it can be repeated, whichever of the latest writes the store has lost.
+fn prepare_repetition(request: &mut Handover) {
+    match request.kind {
+        // The store must take it even if its key is no longer blocked.
+        HandoverKind::Follower => request.kind = HandoverKind::Retry,
+        // The failure and the dead letter may be lost too. Without its mark, the entry is claimed, which repeats what is
+        // missing and marks it again. As a `Retry`, it would be refused for as long as its dead letter is pending.
+        HandoverKind::Placeholder => request.history = History::default(),
+        HandoverKind::Retry => {}
+    }
+}
+
 const fn has_entry(response: Option<&HandoverResponse>) -> bool {
     matches!(response, Some(HandoverResponse::Stored | HandoverResponse::Known))
 }
@@ -135,10 +150,7 @@ impl Unsynced {
         if write.requests.is_empty() {
             return;
         }
-        // If it is repeated, the store must take it even if its key is no longer blocked.
-        for request in write.requests.iter_mut().filter(|request| request.kind == HandoverKind::Follower) {
-            request.kind = HandoverKind::Retry;
-        }
+        write.requests.iter_mut().for_each(prepare_repetition);
         let mut state = self.lock();
         state.writes.push_back(Write { due_at: flow.clock.monotonic() + SYNC_TIME, ..write });
         self.added.notify_one();
