@@ -143,10 +143,10 @@ impl<K: Source> Consumer<K> {
 
     /// Sets the [`DurableRetries`], with which a failing message delays only its own key, or turns them off with `None`.
     ///
-    /// By default, a message waits in the store only if that is durable, and otherwise at its broker. This call makes it
-    /// wait in any store, which then holds its only copy, unless it sets only `dead_letter_holds_key(false)`. With
-    /// [`strict_partition_order`](Self::strict_partition_order), it stays at its broker regardless, and so does one from a
-    /// FIFO queue unless the store is a durable embedded one.
+    /// By default, a message waits in the store only if that is durable or is Redis with `appendfsync everysec`, and
+    /// otherwise at its broker. This call makes it wait in any store, which then holds its only copy, unless it sets only
+    /// `dead_letter_holds_key(false)`. With [`strict_partition_order`](Self::strict_partition_order), it stays at its
+    /// broker regardless, and so does one from a FIFO queue unless the store is a durable embedded one.
     ///
     /// Without them, a message gets five [attempts](Self::policy), and the [circuit breaker](Self::circuit_breaker) is on.
     pub fn durable_retries(self, retries: impl Into<Option<DurableRetries>>) -> Self {

@@ -323,10 +323,10 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Sets the [`DurableRetries`], or turns them off with `None`. A second call must repeat the values of the first.
     ///
-    /// By default, a message waits in the store only if that is durable, and otherwise at its broker. This call makes it
-    /// wait in any store, which then holds its only copy, unless it sets only `dead_letter_holds_key(false)`. With
-    /// [`strict_partition_order`](Self::strict_partition_order), it stays at its broker regardless, and so does one from a
-    /// FIFO queue unless the store is a durable embedded one.
+    /// By default, a message waits in the store only if that is durable or is Redis with `appendfsync everysec`, and
+    /// otherwise at its broker. This call makes it wait in any store, which then holds its only copy, unless it sets only
+    /// `dead_letter_holds_key(false)`. With [`strict_partition_order`](Self::strict_partition_order), it stays at its
+    /// broker regardless, and so does one from a FIFO queue unless the store is a durable embedded one.
     pub fn durable_retries(mut self, retries: impl Into<Option<DurableRetries>>) -> Self {
         self.chosen.choices.set_durable_retries(retries.into());
         self
