@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use einmal::__private::{BackupId, Deployment, IssueKind, ReaderLease, ReaderSamples, sharing_missing_key};
+use einmal::__private::{
+    BackupId, Deployment, IssueKind, Reader, ReaderLease, ReaderSamples, sharing_missing_key,
+};
 use einmal::Delivery;
 use einmal::worker::{Assignment, HealthCell, Incoming, Worker};
 use futures_util::future::{BoxFuture, OptionFuture, try_join_all};
@@ -179,8 +181,9 @@ impl ConsumerState {
         }
         let version = Wire::version(&self.broker).await.map_err(|error| ChannelEnd::Lost(error.into()))?;
         delays.check_version(&version).map_err(ChannelEnd::Fatal)?;
-        // A custom consumer loop is only assumed to need the order.
-        if self.in_order && self.worker.is_some() {
+        // A custom consumer loop is only assumed to need the order, and a worker with `overtake` has given it up.
+        let keeps_order = |worker| Reader::without_lease(worker) == Reader::This;
+        if self.in_order && self.worker.as_deref().is_some_and(keeps_order) {
             self.health.issue(IssueKind::AmqpBrokerDelays).degrade(format!(
                 "with `Delays::by_the_broker`, {:?} also delays the messages that a restart or a lost connection \
                  returns, so later messages overtake them although this consumer is ordered: remove that setting, and \
@@ -473,7 +476,9 @@ impl ConsumerState {
         }
         for (tag, has_failed) in events.requeued {
             // The backup is not released, because the message will return.
-            deliveries.backups.remove(&tag);
+            if let Some(backup) = deliveries.backups.remove(&tag) {
+                self.rescue.record_requeue(backup);
+            }
             deliveries.near_limit.remove(&tag);
             deliveries.acks.requeue(tag, has_failed);
         }

@@ -204,6 +204,13 @@ impl Rescue {
         }
     }
 
+    /// Records that a backed-up message was requeued. While the broker delays it, it is not missing.
+    pub(crate) fn record_requeue(&self, id: BackupId) {
+        if self.requeuer.uses_broker_delays() {
+            self.backed_up().remove(&id);
+        }
+    }
+
     /// Logs an error, once, for backed-up messages that did not come back. Call it when the channel has
     /// [caught up](super::dropped), and holds no message that is at risk.
     pub(crate) fn report_missing(&self) {

@@ -42,14 +42,14 @@ enum Others {
     Absent,
     /// The queue looks empty and unused, which is not believed yet.
     Unconfirmed,
-    /// The broker does not count them.
+    /// The broker has not counted them, for now or for good.
     Unknown,
 }
 
 /// The wait of one channel for the queue's previous consumer, and for [old handlers](super::old_handlers).
 #[derive(Default)]
 pub(crate) struct Takeover {
-    /// When another consumer was first seen.
+    /// When another consumer was first seen, or a count first failed.
     began: Option<Instant>,
     empty_responses: u32,
     last_empty_response: Option<Instant>,
@@ -82,15 +82,17 @@ impl Takeover {
             return Ok(may_read);
         }
         let stats = state.queue_stats(connection, &mut None).await?;
-        let others = self.observe(stats.as_ref());
+        let others = self.observe(stats.as_ref(), state.is_classic_queue());
         let is_complete = match others {
             Others::Absent => {
                 state.inspection().has_lasting_consumers = false;
                 true
             }
-            // A poll that has failed says nothing new.
-            Others::Unknown if self.began.is_none() => true,
-            Others::Present | Others::Unknown => *reader == Reader::This && self.has_waited_enough(state),
+            // If the broker never counts, each start would wait in vain.
+            Others::Unknown if self.began.is_none() && (must_consume || state.refuses_counts()) => true,
+            Others::Present | Others::Unknown => {
+                *reader == Reader::This && self.has_waited_enough(state, others)
+            }
             Others::Unconfirmed => false,
         };
         if is_complete {
@@ -115,11 +117,11 @@ impl Takeover {
         self.last_empty_response = None;
     }
 
-    fn observe(&mut self, stats: Option<&Queue>) -> Others {
+    fn observe(&mut self, stats: Option<&Queue>, is_classic: bool) -> Others {
         let others = match stats {
             None => Others::Unknown,
             Some(stats) if stats.consumer_count() > 0 => Others::Present,
-            Some(stats) if stats.message_count() > 0 => Others::Absent,
+            Some(stats) if stats.message_count() > 0 || is_classic => Others::Absent,
             Some(_) => return self.count_empty_response(),
         };
         self.forget_empty_responses();
@@ -135,7 +137,7 @@ impl Takeover {
     }
 
     /// Returns whether the other consumer has stayed for so long that it can't be a lost connection.
-    fn has_waited_enough(&mut self, state: &ConsumerState) -> bool {
+    fn has_waited_enough(&mut self, state: &ConsumerState, others: Others) -> bool {
         if state.inspection().has_lasting_consumers {
             return true;
         }
@@ -147,6 +149,13 @@ impl Takeover {
             Instant::now()
         });
         let waited = began.elapsed();
+        if waited >= limit && others == Others::Unknown {
+            tracing::warn!(
+                queue,
+                "the queue's consumers still can't be counted, so its messages can run out of order"
+            );
+            return true;
+        }
         if waited >= limit {
             tracing::warn!(
                 queue,
@@ -158,9 +167,15 @@ impl Takeover {
         // The wait is expected during a deploy, so it logs no warning. The replica stays ready, because a rolling deploy
         // stops the other consumer only then.
         if waited >= REPORT_AFTER {
+            let cause = if others == Others::Unknown {
+                "its number of consumers is unknown, and another may hold earlier messages. Check the broker and the \
+                 queue's leader"
+            } else {
+                "it has another consumer, which may hold earlier messages. Unless that is a previous reader or a lost \
+                 connection, stop it"
+            };
             state.health.issue(IssueKind::Takeover).degrade_quietly(format!(
-                "not consuming {queue:?} for up to {} s, to keep its order: it has another consumer, which may hold \
-                 earlier messages. Unless that is a previous reader or a lost connection, stop it",
+                "not consuming {queue:?} for up to {} s, to keep its order: {cause}",
                 limit.as_secs()
             ));
         }
@@ -189,6 +204,18 @@ pub(crate) fn queue_identity(config: &AmqpConfig) -> String {
 }
 
 impl ConsumerState {
+    /// Returns whether the broker has denied the last request for the counts, or has closed the connection over it.
+    fn refuses_counts(&self) -> bool {
+        let inspection = self.inspection();
+        inspection.are_stats_refused || inspection.has_poll_disconnected
+    }
+
+    /// Returns whether the queue is known to have no leader. The arguments of a queue that someone else has declared
+    /// need not show its type.
+    fn is_classic_queue(&self) -> bool {
+        self.declares_queue() && !self.is_quorum_queue()
+    }
+
     /// Returns the worker, unless the queue is one on which it can't wait for another reader. With a single active consumer
     /// the broker does that, and a queue that may be auto-delete would be deleted between two readers.
     fn worker_that_takes_over(&self) -> Option<&Worker> {

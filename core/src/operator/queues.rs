@@ -344,8 +344,9 @@ fn user_queue(name: &str) -> Result<QueueName, InvalidSetting> {
     })
 }
 
-/// Quotes the name of a queue for a command that an operator copies.
-pub(crate) fn shell_word(name: &str) -> String {
+/// Quotes the name of a queue or scope for a command that an operator copies.
+#[must_use]
+pub fn shell_word(name: &str) -> String {
     if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c)) {
         name.to_owned()
     } else {

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use einmal::worker::DurableRetries;
 use einmal::{Context, Failure, MemoryStore};
 use einmal_amqp::{AmqpConfig, Delays, Queues};
 use einmal_services::Service;
@@ -102,10 +103,14 @@ async fn only_a_failed_attempt_is_requeued_with_reject() {
 async fn delays_are_a_health_issue_only_beside_an_order() {
     let Some(queue) = Queue::for_test("broker-delays", Queues::quorum()).await.unwrap() else { return };
     let (address, wait) = (newer_broker(&queue, &SeenMethods::default()).await, Duration::from_secs(1));
-    for is_ordered in [false, true] {
+    for (has_keys, overtakes) in [(false, false), (true, false), (true, true)] {
         let config = AmqpConfig::builder(&address, &queue.name).delays(Delays::by_the_broker(wait, wait));
         let builder = queue.worker(config).unwrap();
-        let builder = if is_ordered { builder.order_by_key() } else { builder };
+        let mut builder = if has_keys { builder.order_by_key() } else { builder };
+        if overtakes {
+            builder = builder.durable_retries(DurableRetries::default().overtake(true));
+        }
+        let is_ordered = has_keys && !overtakes;
         let running =
             Running::start(builder.build(MemoryStore::default(), Runs::default().counter()).unwrap());
         running.until("the start", || Ok(running.worker().health().read().ready)).await.unwrap();

@@ -46,9 +46,10 @@ impl Hook for Script {
         }
         let mut responses = self.responses.lock().unwrap();
         let has_name = |at: usize| frame[at + 1..][..frame[at].into()] == *self.queue.as_bytes();
+        let is_passive = || frame[14 + usize::from(frame[13])] & 1 == 1;
         match frame[7..11].try_into().unwrap() {
             // The broker refuses the changed name, and its reply is changed below.
-            QUEUE_DECLARE if has_name(13) && responses.front() == Some(&Response::Error) => {
+            QUEUE_DECLARE if has_name(13) && is_passive() && responses.front() == Some(&Response::Error) => {
                 responses.pop_front();
                 frame[14] = b'?';
             }
@@ -70,7 +71,7 @@ impl Hook for Script {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wait_for_another_consumer_is_reported_and_outlasts_false_and_failed_counts() {
     use Response::{Error, True, Zeros};
-    let case = async |script: &[Response]| {
+    let case = async |fails_first: bool, script: &[Response]| {
         let Some(queue) = Queue::for_test("takeover", Queues::quorum()).await.unwrap() else { return };
         let ids = send(&queue, 0..10).await;
         let other = Connection::connect(&queue.address, ConnectionProperties::default()).await.unwrap();
@@ -81,6 +82,9 @@ async fn wait_for_another_consumer_is_reported_and_outlasts_false_and_failed_cou
         queue.until_count(&queue.name, 5).await.unwrap();
 
         let (url, responses) = (Url::parse(&queue.address).unwrap(), Arc::<Mutex<VecDeque<_>>>::default());
+        if fails_first {
+            responses.lock().unwrap().extend([Error; 10]);
+        }
         let (name, shared) = (queue.name.clone(), Arc::clone(&responses));
         let hook = move |_| Script { queue: name.clone(), responses: Arc::clone(&shared) };
         let upstream = format!("{}:{}", url.host, url.port.unwrap_or(5672));
@@ -93,7 +97,13 @@ async fn wait_for_another_consumer_is_reported_and_outlasts_false_and_failed_cou
         let running = Running::start(worker.unwrap());
         running.until("the start", || Ok(running.worker().health().read().ready)).await.unwrap();
 
-        responses.lock().unwrap().extend(script);
+        if fails_first {
+            let reasons = || running.worker().health().read().reasons.concat();
+            let has_reacted = || Ok(reasons().contains("consumers is unknown") || !gate.started().is_empty());
+            running.until("the failed count", has_reacted).await.unwrap();
+        }
+
+        *responses.lock().unwrap() = script.iter().copied().collect();
         let has_ended = || Ok(responses.lock().unwrap().is_empty() || !gate.started().is_empty());
         running.until("the polls", has_ended).await.unwrap();
         assert_eq!(gate.started(), [""; 0], "{script:?}");
@@ -108,7 +118,8 @@ async fn wait_for_another_consumer_is_reported_and_outlasts_false_and_failed_cou
         queue.delete().await.unwrap();
     };
     tokio::join!(
-        Box::pin(case(&[Zeros, Zeros, True, True, Zeros, Zeros, True, True])),
-        Box::pin(case(&[True, Error, True])),
+        Box::pin(case(false, &[Zeros, Zeros, True, True, Zeros, Zeros, True, True])),
+        Box::pin(case(false, &[True, Error, True])),
+        Box::pin(case(true, &[True])),
     );
 }
