@@ -263,6 +263,8 @@ fn held_key_is_named_in_the_browser() {
         );
         browser.wait_for_text("#retries > p", &expected).await;
         browser.check_layout("held-key").await;
+        browser.click(".pills [href$=holding]").await;
+        browser.wait_for_text("#entries .badge", "holding dead letter").await;
     });
 }
 

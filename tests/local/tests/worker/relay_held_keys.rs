@@ -233,7 +233,7 @@ async fn queue_commands_and_waking_do_not_end_a_hold() {
     let (operator, id) = (&world.operator, world.dead_letter_id().await);
     world.respond_to_first(Ok(()));
     let all = operator.change_retries("out", None, RetryAction::RetryNow, &ada()).await.unwrap();
-    assert_eq!((all.changed, all.skipped), (0, 1));
+    assert_eq!((all.changed, all.skipped), (0, 0), "a holding dead letter is not retrying");
     for change in [
         operator.run_entry_now("out", &id, &ada()).await,
         operator.dead_letter_entry("out", &id, &ada()).await,
