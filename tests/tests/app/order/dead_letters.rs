@@ -1,5 +1,7 @@
 //! By default, a dead letter holds its key if the program has asked for order.
 
+mod backlog;
+
 use std::sync::Arc;
 
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
