@@ -66,9 +66,12 @@ pub(crate) struct ServiceArgs {
     /// The store: sled with one replica, or postgres with three replicas on a sqlx inbox.
     #[arg(long, default_value = "sled", value_parser = ["sled", "postgres"])]
     store: String,
-    /// What happens: random faults, a control in which a backlog drains without a warning, or a stall of all traffic to
-    /// the broker. Only random faults use --minutes and --rate.
-    #[arg(long, default_value = "random", value_parser = ["random", "control", "stall"])]
+    /// The handler: one message in each transaction, a batch, or messages that share a transaction.
+    #[arg(long, default_value = "single", value_parser = ["single", "batch", "shared-tx"])]
+    handler: String,
+    /// What happens: random faults with a bad deploy, only the bad deploy, a control in which a backlog drains without a
+    /// warning, or a stall of all traffic to the broker. Only random faults use --minutes and --rate.
+    #[arg(long, default_value = "random", value_parser = ["random", "bad-deploy", "control", "stall"])]
     scenario: String,
     /// Retain the replicas' logs after a successful run too.
     #[arg(long)]
@@ -180,6 +183,7 @@ fn run_service(root: &Path, args: &ServiceArgs) -> Result<()> {
     };
     let mut command = chaos(root, "service", &args.run)?;
     command.args(["--broker", broker, "--store", &args.store, "--scenario", &args.scenario]);
+    command.args(["--handler", &args.handler]);
     command.args(args.keep_logs.then_some("--keep-logs"));
     if args.store == "postgres" {
         install(root, &[Service::Postgres])?;

@@ -14,7 +14,7 @@ use einmal_tests::chaos::kafka::Kafka;
 use einmal_tests::chaos::pull::nats::Nats;
 use einmal_tests::chaos::pull::sqs::Sqs;
 use einmal_tests::chaos::run::{Settings, run};
-use einmal_tests::chaos::service::{BrokerKind, Scenario, StoreKind};
+use einmal_tests::chaos::service::{BrokerKind, HandlerKind, Scenario, StoreKind};
 use einmal_tests::chaos::{chain, inbox, pull, redis, service};
 use tracing_subscriber::EnvFilter;
 
@@ -69,6 +69,9 @@ struct Args {
     /// The store of `service`.
     #[arg(long, default_value = "sled")]
     store: StoreKind,
+    /// The handler of `service`.
+    #[arg(long, default_value = "single")]
+    handler: HandlerKind,
     /// The scenario of `service`. Only `random` uses --minutes and --rate.
     #[arg(long, default_value = "random")]
     scenario: Scenario,
@@ -143,6 +146,7 @@ async fn run_service(args: &Args, settings: Settings) -> Result<ExitCode> {
     let settings = service::Settings {
         broker: args.broker,
         store: args.store,
+        handler: args.handler,
         scenario: args.scenario,
         time: settings.time,
         rate: settings.rate.try_into()?,

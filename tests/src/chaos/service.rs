@@ -4,6 +4,7 @@
 //! broker itself gets no faults. The handler counts the payments of each account in its transaction, and sends that
 //! count in a receipt. A run compares both the ledger and the receipts with the payments that it has published.
 
+mod bad_deploy;
 mod broker;
 mod kafka;
 mod load;
@@ -18,7 +19,7 @@ mod store;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use einmal::{Clock, SystemClock};
 use serde::Serialize;
@@ -35,6 +36,11 @@ const TICK: Duration = Duration::from_millis(100);
 const FAILING_SHARE: f64 = 0.05;
 /// The time that a handler stays in its transaction, which gives faults a chance to interrupt it.
 const WORK: Duration = Duration::from_millis(10);
+
+/// A bad deploy begins after this fraction of the time for random faults.
+const BAD_DEPLOY_AFTER: f64 = 0.25;
+/// A bad deploy keeps every handler busy for this many rejections, each of which takes over a second.
+const REJECTIONS_PER_HANDLER: usize = 30;
 
 /// The minimum time that the backlog of [`Scenario::Control`] takes to drain.
 const CONTROL_SECONDS: u32 = 60;
@@ -78,12 +84,26 @@ impl StoreKind {
     }
 }
 
+/// How the handler gets its messages and its transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum HandlerKind {
+    /// One message in a transaction of its own, as in the README.
+    Single,
+    /// A batch in one transaction.
+    Batch,
+    /// One message, in a transaction that up to 32 messages share.
+    SharedTx,
+}
+
 /// What happens to the replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scenario {
-    /// Random faults overlap, and 5 % of the payments fail for some seconds.
+    /// Random faults overlap with each other and with a bad deploy, and 5 % of the payments fail for some seconds.
     Random,
+    /// A bad deploy slowly rejects a third of a backlog, and an operator then redrives the dead letters.
+    BadDeploy,
     /// A backlog drains for a minute without faults or failures, and no replica may log a warning.
     Control,
     /// All traffic to the broker is held for 20 seconds, while 1,000 messages arrive.
@@ -97,6 +117,8 @@ pub struct Settings {
     pub broker: BrokerKind,
     /// The store, which determines the number of replicas.
     pub store: StoreKind,
+    /// The kind of handler.
+    pub handler: HandlerKind,
     /// The scenario.
     pub scenario: Scenario,
     /// How long random faults are injected.
@@ -109,6 +131,18 @@ pub struct Settings {
     pub worker: PathBuf,
     /// Whether the replicas' logs are retained after a successful run too.
     pub keeps_logs: bool,
+}
+
+impl Settings {
+    /// Returns the number of handlers that can run concurrently in all replicas.
+    const fn handlers(&self) -> u16 {
+        // These follow from the default concurrency, and from sqlx's default pool. On RabbitMQ, one replica is active.
+        match (self.store, self.broker) {
+            (StoreKind::Sled, _) => 64,
+            (StoreKind::Postgres, BrokerKind::Amqp) => 7,
+            (StoreKind::Postgres, BrokerKind::Kafka) => 3 * 7,
+        }
+    }
 }
 
 /// Runs the scenario, lets the replicas catch up, and checks the result. Returns `None` if a server is not installed.
@@ -139,6 +173,11 @@ async fn run_with_logs(settings: &Settings, logs: &Path) -> Result<Option<Report
     let mut report = Report::new(settings);
     let load = match settings.scenario {
         Scenario::Random => inject_random_faults(&mut rig, settings, &mut report).await?,
+        Scenario::BadDeploy => {
+            let mut load = Load::new(settings.seed, FAILING_SHARE, WORK);
+            deploy_bug(&mut rig, settings, &mut load).await?;
+            load
+        }
         Scenario::Control => publish_backlog(&mut rig, settings).await?,
         Scenario::Stall => stall_broker(&mut rig, settings, &mut report).await?,
     };
@@ -150,6 +189,8 @@ async fn run_with_logs(settings: &Settings, logs: &Path) -> Result<Option<Report
 async fn inject_random_faults(rig: &mut Rig, settings: &Settings, report: &mut Report) -> Result<Load> {
     let mut load = Load::new(settings.seed, FAILING_SHARE, WORK);
     let mut events = plan::draw(settings.seed, settings.store, settings.time).into_iter().peekable();
+    let mut bad_deploy_at = Some(settings.time.mul_f64(BAD_DEPLOY_AFTER));
+    let mut published = 0;
     let start = SystemClock.monotonic();
     loop {
         let elapsed = (SystemClock.monotonic() - start).min(settings.time);
@@ -158,7 +199,11 @@ async fn inject_random_faults(rig: &mut Rig, settings: &Settings, report: &mut R
             rig.apply(&event)?;
         }
         let due = usize::try_from((elapsed * settings.rate).as_secs())?;
-        rig.publish(&load.take(due.saturating_sub(load.messages()))).await?;
+        rig.publish(&load.take(due - published)).await?;
+        published = due;
+        if bad_deploy_at.take_if(|at| *at <= elapsed).is_some() {
+            deploy_bug(rig, settings, &mut load).await?;
+        }
         rig.supervise()?;
         if elapsed == settings.time {
             return Ok(load);
@@ -167,15 +212,19 @@ async fn inject_random_faults(rig: &mut Rig, settings: &Settings, report: &mut R
     }
 }
 
+/// The backlog fills the replicas' capacity, so that a Kafka consumer offloads the payments behind each slow rejection.
+async fn deploy_bug(rig: &mut Rig, settings: &Settings, load: &mut Load) -> Result<()> {
+    rig.deploy_bug(&load.backlog(usize::from(settings.handlers()) * REJECTIONS_PER_HANDLER)).await
+}
+
 /// Publishes a backlog whose handlers are slow enough that it lasts for a minute on any machine.
 async fn publish_backlog(rig: &mut Rig, settings: &Settings) -> Result<Load> {
-    // These follow from the default concurrency, and from sqlx's default pool. On RabbitMQ, one replica is active.
-    let handlers = match (settings.store, settings.broker) {
-        (StoreKind::Sled, _) => 64,
-        (StoreKind::Postgres, BrokerKind::Amqp) => 7,
-        (StoreKind::Postgres, BrokerKind::Kafka) => 3 * 7,
-    };
-    let mut load = Load::new(settings.seed, 0.0, Duration::from_secs(handlers) / CONTROL_RATE);
+    ensure!(
+        settings.handler == HandlerKind::Single,
+        "the control's handler is too slow to share a transaction"
+    );
+    let work = Duration::from_secs(settings.handlers().into()) / CONTROL_RATE;
+    let mut load = Load::new(settings.seed, 0.0, work);
     // The replicas have declared their queue, and now stay down. A standby rightly reports a backlog that keeps growing.
     rig.stop().await?;
     while load.payments() < usize::try_from(CONTROL_SECONDS * CONTROL_RATE)? {

@@ -124,33 +124,44 @@ async fn faults_on_sqs_lose_and_duplicate_nothing_and_keep_fifo_groups_in_order(
     run_each_fault_once(&pull::sqs::Sqs::standard_and_fifo(&endpoint).await.unwrap(), test).await;
 }
 
-/// The README's program, with three replicas on a sqlx inbox. Only the long suite runs these tests.
+/// The README's program. Only the long suite runs these tests.
 #[cfg(feature = "service-worker")]
 mod service {
-    use einmal_tests::chaos::service::{BrokerKind, Scenario, Settings, StoreKind, run};
+    use einmal_tests::chaos::service::{BrokerKind, HandlerKind, Scenario, Settings, StoreKind, run};
 
     use super::*;
 
-    async fn run_for_two_minutes(broker: BrokerKind, server: Service, test: &str) {
-        if address_or_skip(server, test).is_none() {
-            return;
-        }
-        let settings = Settings {
+    /// Two minutes of random faults, for three replicas on a sqlx inbox.
+    fn random_faults(broker: BrokerKind) -> Settings {
+        Settings {
             broker,
             store: StoreKind::Postgres,
+            handler: HandlerKind::Single,
             scenario: Scenario::Random,
             time: Duration::from_secs(120),
             rate: 50,
             seed: 7,
             worker: env!("CARGO_BIN_EXE_service-worker").into(),
             keeps_logs: false,
+        }
+    }
+
+    /// Only Kafka offloads messages, and sled runs the most handlers.
+    fn bad_deploy(handler: HandlerKind) -> Settings {
+        let scenario = Scenario::BadDeploy;
+        Settings { store: StoreKind::Sled, handler, scenario, ..random_faults(BrokerKind::Kafka) }
+    }
+
+    async fn assert_passes(settings: Settings, test: &str) {
+        let server = match settings.broker {
+            BrokerKind::Kafka => Service::Kafka,
+            BrokerKind::Amqp => Service::RabbitMq,
         };
+        if address_or_skip(server, test).is_none() {
+            return;
+        }
         let Some(report) = run(&settings).await.unwrap() else {
-            return skip(
-                test,
-                server,
-                ": this test starts its own broker and PostgreSQL, so install their programs",
-            );
+            return skip(test, server, ": this test starts its own servers, so install their programs");
         };
         println!("{}", serde_json::to_string_pretty(&report).unwrap());
         assert!(report.ok, "the report above shows a violation");
@@ -159,12 +170,30 @@ mod service {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn random_faults_on_kafka_lose_double_and_reorder_nothing() {
         let test = "random_faults_on_kafka_lose_double_and_reorder_nothing";
-        run_for_two_minutes(BrokerKind::Kafka, Service::Kafka, test).await;
+        assert_passes(random_faults(BrokerKind::Kafka), test).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn random_faults_on_rabbitmq_lose_double_and_reorder_nothing() {
         let test = "random_faults_on_rabbitmq_lose_double_and_reorder_nothing";
-        run_for_two_minutes(BrokerKind::Amqp, Service::RabbitMq, test).await;
+        assert_passes(random_faults(BrokerKind::Amqp), test).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn bad_deploy_reorders_nothing() {
+        let test = "bad_deploy_reorders_nothing";
+        assert_passes(bad_deploy(HandlerKind::Single), test).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn bad_deploy_reorders_nothing_in_batches() {
+        let test = "bad_deploy_reorders_nothing_in_batches";
+        assert_passes(bad_deploy(HandlerKind::Batch), test).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn bad_deploy_reorders_nothing_in_shared_transactions() {
+        let test = "bad_deploy_reorders_nothing_in_shared_transactions";
+        assert_passes(bad_deploy(HandlerKind::SharedTx), test).await;
     }
 }

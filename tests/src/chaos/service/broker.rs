@@ -34,6 +34,7 @@ pub(super) trait Broker {
     /// Returns the number of payments that are not yet acknowledged or committed.
     async fn unsettled(&self) -> Result<usize>;
 
-    /// Returns the number of dead letters on the broker.
+    /// Returns the number of dead letters on the broker, apart from those of a bad deploy. A redrive removes only the
+    /// store's copy of those.
     async fn dead_letters(&self) -> Result<usize>;
 }

@@ -1,6 +1,7 @@
 //! Generates the payments of a run, and their duplicates.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -15,6 +16,11 @@ const DUPLICATE_SHARE: f64 = 0.2;
 const RECENT: usize = 50;
 /// With the default backoff, this many failed attempts take some seconds.
 const MAX_FAILURES: u32 = 3;
+/// The number of busy accounts that a bad deploy affects too. All their later payments queue up in the store.
+const AFFECTED_ACCOUNTS: i64 = 10;
+/// The worker offloads the messages of a key once that has run for a second. Rejections that all took the same time
+/// would end together, and so would mostly miss those moments together.
+const REJECTION_MILLIS: Range<u64> = 1_050..1_350;
 
 /// The messages of a run, which depend only on the seed.
 pub(super) struct Load {
@@ -42,7 +48,25 @@ impl Load {
     /// Returns the next `count` messages.
     pub(super) fn take(&mut self, count: usize) -> Vec<Payment> {
         self.messages += count;
-        (0..count).map(|_| self.duplicate().unwrap_or_else(|| self.original())).collect()
+        (0..count).map(|_| self.message()).collect()
+    }
+
+    /// Returns the backlog of a bad deploy. Between ordinary messages, it has two payments for each of `accounts` new
+    /// accounts, of which the first is affected. Call it only once, because an account's dead letter holds back any
+    /// further affected payment.
+    pub(super) fn backlog(&mut self, accounts: usize) -> Vec<Payment> {
+        let mut backlog = Vec::from_iter((0..AFFECTED_ACCOUNTS).map(|account| self.payment(account, true)));
+        for account in (ACCOUNTS..).take(accounts) {
+            backlog.push(self.payment(account, true));
+            backlog.push(self.payment(account, false));
+            backlog.push(self.message());
+        }
+        self.messages += backlog.len();
+        backlog
+    }
+
+    fn message(&mut self) -> Payment {
+        self.duplicate().unwrap_or_else(|| self.original())
     }
 
     fn duplicate(&mut self) -> Option<Payment> {
@@ -55,6 +79,10 @@ impl Load {
 
     fn original(&mut self) -> Payment {
         let account = self.random.random_range(0..ACCOUNTS);
+        self.payment(account, false)
+    }
+
+    fn payment(&mut self, account: i64, is_affected: bool) -> Payment {
         let sequence = self.sequences.entry(account).or_default();
         *sequence += 1;
         let fails = self.random.random_bool(self.failing_share);
@@ -63,6 +91,7 @@ impl Load {
             account,
             sequence: *sequence,
             failures: if fails { self.random.random_range(1..=MAX_FAILURES) } else { 0 },
+            rejection_millis: is_affected.then(|| self.random.random_range(REJECTION_MILLIS)),
             work_millis: u64::try_from(self.work.as_millis()).unwrap_or(u64::MAX),
         };
         self.originals.push(payment.clone());

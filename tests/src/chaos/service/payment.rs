@@ -18,6 +18,8 @@ pub struct Payment {
     pub sequence: i64,
     /// The number of attempts that fail.
     pub failures: u32,
+    /// How long a bad deploy takes to reject this payment, if it affects the payment.
+    pub rejection_millis: Option<u64>,
     /// How long the handler stays in its transaction.
     pub work_millis: u64,
 }

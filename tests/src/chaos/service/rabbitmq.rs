@@ -119,6 +119,10 @@ impl Broker for RabbitMq {
     }
 
     async fn dead_letters(&self) -> Result<usize> {
-        Ok(self.payments.count(&self.payments.dead_letters()).await?.try_into()?)
+        let is_affected = |payload: &[u8]| {
+            serde_json::from_slice(payload).is_ok_and(|payment: Payment| payment.rejection_millis.is_some())
+        };
+        let dead_letters = self.payments.take(&self.payments.dead_letters()).await?;
+        Ok(dead_letters.iter().filter(|dead_letter| !is_affected(&dead_letter.data)).count())
     }
 }

@@ -19,9 +19,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::Settings;
 use super::broker::Broker;
 use super::store::Store;
+use super::{Settings, bad_deploy};
 use crate::chaos::inbox::Worker;
 
 /// The time within which a replica must exit after SIGTERM. The service promises 25 seconds, and the rest is for a busy
@@ -85,6 +85,7 @@ impl Replica {
         command.env_clear().envs([broker.variable(&broker_link, other_ports)]);
         command.arg(argument(settings.broker)?).args(broker.names());
         command.arg(argument(settings.store)?).arg(store.address(database_link.as_ref()));
+        command.arg(argument(settings.handler)?).arg(bad_deploy::switch(logs));
         command.arg(ops.to_string()).stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log.try_clone()?);
         Ok(Self {
             name,

@@ -9,7 +9,7 @@ use super::broker::Receipt;
 use super::load::Load;
 use super::payment::Booking;
 use super::plan::{Event, Fault};
-use super::{BrokerKind, Scenario, Settings, StoreKind};
+use super::{BrokerKind, HandlerKind, Scenario, Settings, StoreKind};
 
 const MAX_EXAMPLES: usize = 5;
 const MAX_VIOLATIONS: usize = 20;
@@ -21,6 +21,7 @@ pub struct Report {
     pub ok: bool,
     broker: BrokerKind,
     store: StoreKind,
+    handler: HandlerKind,
     scenario: Scenario,
     seed: u64,
     /// The number of published messages, including the duplicates.
@@ -28,6 +29,8 @@ pub struct Report {
     duplicates: usize,
     /// The number of payments whose first attempts fail.
     failing: usize,
+    /// The number of payments that the bad deploy has rejected, and that were redriven.
+    rejected: usize,
     faults: BTreeMap<Fault, usize>,
     /// The number of starts that failed while the database was unreachable.
     pub(super) failed_starts: usize,
@@ -52,11 +55,13 @@ impl Report {
             ok: false,
             broker: settings.broker,
             store: settings.store,
+            handler: settings.handler,
             scenario: settings.scenario,
             seed: settings.seed,
             messages: 0,
             duplicates: 0,
             failing: 0,
+            rejected: 0,
             faults: BTreeMap::new(),
             failed_starts: 0,
             catch_up_seconds: 0,
@@ -89,6 +94,7 @@ impl Report {
         self.messages = load.messages();
         self.duplicates = load.messages() - load.payments();
         self.failing = load.originals().iter().filter(|payment| payment.failures > 0).count();
+        self.rejected = load.originals().iter().filter(|payment| payment.rejection_millis.is_some()).count();
         self.ledger = Comparison::new(load, ledger);
 
         let mut by_id = HashMap::new();

@@ -1,7 +1,7 @@
 //! The servers and the replicas of a run. It applies faults to them, and collects the results at the end.
 
 use std::collections::HashSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -11,6 +11,7 @@ use einmal_services::wait::Wait;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
+use super::bad_deploy::{self, BadDeploy};
 use super::broker::{Broker, Receipt};
 use super::kafka::Kafka;
 use super::load::Load;
@@ -29,6 +30,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(360);
 
 pub(super) struct Rig {
+    bad_deploy: Option<BadDeploy>,
+    bad_deploy_switch: PathBuf,
     // The replicas are dropped before their servers.
     replicas: Vec<Replica>,
     broker: Box<dyn Broker>,
@@ -50,8 +53,15 @@ impl Rig {
     pub(super) async fn start(settings: &Settings, logs: &Path) -> Result<Option<Self>> {
         let Some(broker) = start_broker(settings.broker).await? else { return Ok(None) };
         let Some(store) = Store::start(settings.store).await? else { return Ok(None) };
-        let mut rig =
-            Self { replicas: Vec::new(), broker, store, is_database_down: false, receipts: Vec::new() };
+        let mut rig = Self {
+            bad_deploy: None,
+            bad_deploy_switch: bad_deploy::switch(logs),
+            replicas: Vec::new(),
+            broker,
+            store,
+            is_database_down: false,
+            receipts: Vec::new(),
+        };
         let mut links = Vec::new();
         for _ in 0..settings.store.replicas() {
             links.push(rig.broker.link().await?);
@@ -71,6 +81,15 @@ impl Rig {
 
     pub(super) async fn publish(&self, payments: &[Payment]) -> Result<()> {
         self.broker.publish(payments).await
+    }
+
+    /// Begins a bad deploy, and publishes the backlog that it meets.
+    pub(super) async fn deploy_bug(&mut self, backlog: &[Payment]) -> Result<()> {
+        let affected = backlog.iter().filter(|payment| payment.rejection_millis.is_some());
+        let affected = affected.map(|payment| payment.id.clone()).collect();
+        let switch = self.bad_deploy_switch.clone();
+        self.bad_deploy = Some(BadDeploy::begin(switch, self.store.operator_access(), affected)?);
+        self.publish(backlog).await
     }
 
     pub(super) fn supervise(&mut self) -> Result<()> {
@@ -122,6 +141,9 @@ impl Rig {
         let start = SystemClock.monotonic();
         report.violations.extend(self.catch_up(load).await?);
         report.catch_up_seconds = (SystemClock.monotonic() - start).as_secs();
+        if let Some(bad_deploy) = self.bad_deploy.take() {
+            report.violations.extend(bad_deploy.end().await?);
+        }
         report.violations.extend(self.wait_for_health(HEALTH_TIMEOUT).await?);
         self.stop().await?;
 
@@ -152,7 +174,8 @@ impl Rig {
             // The broker is checked before the store, because messages move only in that direction.
             let unsettled = if missing == 0 { self.broker.unsettled().await? } else { 0 };
             let waiting = if missing == 0 { self.store.queued().await?.waiting } else { 0 };
-            match progress.has_reached_target(missing + unsettled + waiting) {
+            let needs_repair = self.bad_deploy.as_ref().is_some_and(|deploy| !deploy.is_repaired());
+            match progress.has_reached_target(missing + unsettled + waiting + usize::from(needs_repair)) {
                 Ok(true) => return Ok(None),
                 Ok(false) => sleep(CHECK_INTERVAL).await,
                 Err(_) => return self.describe_stall(missing).await.map(Some),

@@ -1,6 +1,9 @@
 //! The store of the service, which the run crashes and inspects.
 
+use std::path::PathBuf;
+
 use anyhow::{Context, Result, bail};
+use einmal::operator::Operator;
 use einmal::store::embedded::SocketStore;
 use einmal::{DedupStore, SledConfig, SledStore};
 use einmal_postgres::{PostgresConfig, PostgresStore};
@@ -33,6 +36,25 @@ pub(super) struct Queued {
     pub(super) dead_letters: usize,
 }
 
+/// The way in which an operator reaches the store, which bypasses the replicas' links.
+pub(super) enum OperatorAccess {
+    Sled(PathBuf),
+    Postgres(String),
+}
+
+impl OperatorAccess {
+    pub(super) async fn connect(&self) -> Result<Operator> {
+        Ok(match self {
+            Self::Sled(folder) => {
+                Operator::new(SocketStore::connect(folder).await?.context("the replica is down")?)
+            }
+            Self::Postgres(address) => {
+                Operator::new(PostgresStore::connect(PostgresConfig::new(address)?).await?)
+            }
+        })
+    }
+}
+
 impl Store {
     /// Returns `None` if the store is PostgreSQL, and that is not installed.
     pub(super) async fn start(kind: StoreKind) -> Result<Option<Self>> {
@@ -63,6 +85,13 @@ impl Store {
         match link {
             Some(link) => Service::Postgres.address_at("127.0.0.1", link.address().port()),
             None => self.folder.path().display().to_string(),
+        }
+    }
+
+    pub(super) fn operator_access(&self) -> OperatorAccess {
+        match &self.server {
+            Some(server) => OperatorAccess::Postgres(server.address()),
+            None => OperatorAccess::Sled(self.folder.path().to_owned()),
         }
     }
 
