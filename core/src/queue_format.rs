@@ -100,12 +100,15 @@ impl DecodedEntry {
         let ordering_key =
             ordering_key.map(|key| key.slice_ref(key.strip_prefix(prefix.as_bytes()).unwrap_or(&key)));
         let content_type = content_type.map(|value| ("content-type".into(), Bytes::from(value.into_owned())));
-        let headers = headers.into_iter().filter(|(name, value)| !stand_in::is_guard(name, Some(value)));
-        let headers = headers.chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
+        let headers =
+            headers.into_iter().chain(content_type).map(|(name, value)| (name.as_ref().into(), Some(value)));
         let delivery = Delivery::new(Position::in_queue(queue.label()), payload)
             .with_part(part.map(|part| *part))
             .with_key(record_key.or(ordering_key))
             .with_headers(headers.collect());
+        let has_stand_in_id =
+            key_and_fingerprint.as_ref().is_some_and(|(key, _)| stand_in::is_stand_in(key.id().as_str()));
+        let delivery = if has_stand_in_id { stand_in::restore(delivery) } else { delivery };
         Some(Self { delivery, key_and_fingerprint, metadata: None, failed_attempts: Vec::new() })
     }
 }

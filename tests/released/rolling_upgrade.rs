@@ -5,7 +5,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use einmal::operator::{Filter, Operator};
+use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use einmal::store::queue::Wake;
 use einmal::{DedupKey, DedupStore, MessageId, Scope};
 use einmal_app::{Json, Kafka, Service, handler, store};
@@ -103,6 +103,58 @@ async fn each_message_runs_once_and_in_order_during_a_rolling_upgrade() {
     assert_eq!(by_key(traffic.booked().await), by_key(Vec::from_iter(0..traffic.end)));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a service of the last release"]
+async fn messages_without_ids_keep_their_places_under_the_last_release() {
+    let topic = Topic::for_test("upgrade-ids", PARTITIONS.into(), &[]).await.unwrap().unwrap();
+    let folder = einmal_services::server_folder().unwrap();
+    let server = Cluster::make(folder.path()).unwrap().unwrap();
+    server.start(&[]).unwrap();
+    let url = server.address();
+    let client = connect(&url, "public").await.unwrap();
+    client.batch_execute(SCHEMA).await.unwrap();
+    let mut traffic = Traffic { topic: &topic, client, end: 0, sent: 0 };
+    let store = store::postgres(&url).await.unwrap();
+    let operator = Operator::new(store.clone());
+    let until_dead_letter = async |reason: &str| {
+        until_async(reason, WAIT_TIMEOUT, async || {
+            let dead_letters = operator.dead_letters(&Filter::default(), 10).await.unwrap();
+            dead_letters.iter().map(|dead_letter| &dead_letter.reason).eq([reason])
+        })
+        .await;
+    };
+    let redrive = async |as_id: Option<&str>| {
+        let as_id = as_id.map(|id| MessageId::new(id).unwrap());
+        let options = RedriveOptions { as_id, ..RedriveOptions::default() };
+        let selection = operator.select(&Filter::default()).await.unwrap();
+        operator.redrive(&selection, &options, &Actor::new("operator", "")).await.unwrap();
+    };
+
+    // Today's service stores two messages without an ID around a good one.
+    let current = start_current(store.clone(), &topic);
+    traffic.send_to_one_key(&[("0", false), ("10", true), ("20", false)]);
+    traffic.until_committed().await;
+    until_dead_letter("bad_id").await;
+    current.stop().await.unwrap();
+
+    // The release respects the hold, executes the redrive, and dead-letters the second message in its turn.
+    let mut released = start_released(&url, &topic);
+    traffic.send_to_one_key(&[("30", true)]);
+    traffic.until_committed().await;
+    assert_eq!(traffic.booked().await, [0; 0]);
+    redrive(Some("0")).await;
+    until_dead_letter("rejected").await;
+    drop(released.stdin.take());
+    until_async("the release to stop", WAIT_TIMEOUT, async || released.try_wait().unwrap().is_some()).await;
+    assert_eq!(traffic.booked().await, [0, 10]);
+
+    let current = start_current(store.clone(), &topic);
+    redrive(Some("20")).await;
+    until_async("four rows", WAIT_TIMEOUT, async || traffic.booked().await.len() >= 4).await;
+    current.stop().await.unwrap();
+    assert_eq!(traffic.booked().await, [0, 10, 20, 30]);
+}
+
 /// The service stops when its standard input is closed, and so also when the test fails.
 fn start_released(url: &str, topic: &Topic) -> Child {
     let program = std::env::var_os("EINMAL_RELEASED_SERVICE").expect("upgrade.sh sets this variable");
@@ -159,6 +211,19 @@ impl Traffic<'_> {
         let start = self.end;
         self.end += rounds * KEYS;
         self.send_from(start);
+    }
+
+    /// Each message is a number, and whether it has that number as its ID.
+    fn send_to_one_key(&mut self, messages: &[(&str, bool)]) {
+        let records = messages.iter().map(|&(number, has_id)| CustomRecord {
+            partition: 0,
+            id: has_id.then_some(number),
+            key: Some(b"0"),
+            payload: Some(number.as_bytes()),
+            headers: Vec::new(),
+        });
+        self.topic.send(&Vec::from_iter(records)).unwrap();
+        self.sent += messages.len();
     }
 
     fn send_duplicates(&mut self) {

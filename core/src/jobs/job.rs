@@ -192,8 +192,8 @@ impl Job {
 
     /// For the job of a `delivery` with a stand-in ID.
     pub(super) fn with_guard(self, delivery: &Delivery) -> Self {
-        let (name, value) = crate::message::stand_in::guard(delivery);
-        self.header(&*name, value.unwrap_or_default())
+        let headers = crate::message::stand_in::headers(delivery);
+        headers.into_iter().fold(self, |job, (name, value)| job.header(name, value))
     }
 
     pub(super) fn with_record_key(self, record_key: Option<Bytes>) -> Self {

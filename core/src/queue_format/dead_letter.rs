@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 use super::entry_id;
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, DeadLetterReason, FailedAttempt};
-use crate::message::delivery::{Delivery, Header, KeptOriginal, Position};
+use crate::message::delivery::{Delivery, KeptOriginal, Position};
 use crate::message::expiry::expiry_header;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::message::{route, stand_in};
@@ -141,7 +141,8 @@ impl StoredDeadLetter {
         held_key: Option<&[u8]>,
     ) -> Option<Entry> {
         if stand_in::is_stand_in(key.id().as_str()) {
-            let headers = [delivery.headers(), &[stand_in::guard(&delivery)]].concat();
+            let added = stand_in::headers(&delivery).map(|(name, value)| (name.into(), Some(value)));
+            let headers = [delivery.headers(), &added].concat();
             delivery = delivery.with_headers(headers);
         }
         let scope = key.scope().clone();
@@ -211,8 +212,7 @@ impl StoredDeadLetter {
         let headers = headers.into_iter().enumerate().map(|(at, (name, value))| {
             (name.as_ref().into(), empty.binary_search(&at).is_err().then_some(value))
         });
-        let mut headers =
-            headers.filter(|(name, value): &Header| !stand_in::is_guard(name, value.as_ref())).collect();
+        let mut headers = headers.collect();
         let route = route::take_header(&mut headers);
         let delivery = Delivery::new(position, payload)
             .with_route(route)
@@ -222,7 +222,23 @@ impl StoredDeadLetter {
             .with_sent_at(sent_at);
         let delivery = original.into_iter().map(KeptOriginal).fold(delivery, Delivery::with_original);
         let delivery = json.into_iter().fold(delivery, Delivery::with_json);
-        Some(Self { metadata, delivery, failed_attempts })
+        Some(Self { metadata, delivery, failed_attempts }.without_guard())
+    }
+
+    /// Undoes the storing of a message under a stand-in ID. If a 0.2 worker has dead-lettered that message, it has taken
+    /// the stand-in for the ID of an operation.
+    fn without_guard(self) -> Self {
+        let Self { mut metadata, mut delivery, failed_attempts } = self;
+        let has_stand_in_id =
+            metadata.message_id.as_ref().is_some_and(|id| stand_in::is_stand_in(id.as_str()));
+        if has_stand_in_id && stand_in::has_guard(&delivery) {
+            delivery = stand_in::restore(delivery);
+            if metadata.id.is_some() {
+                metadata.id = metadata.message_id.take().map(|id| id.as_str().to_owned());
+                metadata.is_operation = false;
+            }
+        }
+        Self { metadata, delivery, failed_attempts }
     }
 }
 

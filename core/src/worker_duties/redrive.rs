@@ -373,7 +373,11 @@ impl Execution<'_> {
                         self.progress.open.push(index);
                         self.to_accept.push((index, dead_letter, failed_in));
                     }
-                    RedriveDecision::AlreadyCompleted => self.end_without_run(index),
+                    RedriveDecision::AlreadyCompleted => {
+                        // A duplicate may wait behind the placeholder, which must then run in its place.
+                        self.operator.store_successors(vec![&dead_letter]).await?;
+                        self.end_without_run(index);
+                    }
                     RedriveDecision::IdReused | RedriveDecision::Refused => self.progress.refused += 1,
                 }
             }

@@ -10,10 +10,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
+    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Phase, Record, SettleAnswer, SettleRequest,
     Transition,
 };
-use einmal::store::queue::{QueueChanges, QueueStore};
+use einmal::store::queue::{EntryLocation, QueueChanges, QueueName, QueueStore};
 use einmal::store::steps::StepStore;
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
 use einmal::{
@@ -41,6 +41,8 @@ pub struct Ledger {
 pub struct LedgerTx {
     pub rows: Vec<String>,
     changes: QueueChanges,
+    /// The entries that the earlier messages of a shared transaction were taken from.
+    earlier_done: Vec<(QueueName, EntryLocation)>,
 }
 
 impl Ledger {
@@ -133,7 +135,9 @@ impl TransactionalStore for Ledger {
 
     async fn attach(&self, tx: &mut LedgerTx, changes: QueueChanges) -> Result<()> {
         tx.changes.entries = tx.changes.entries.iter().chain(&*changes.entries).cloned().collect();
-        tx.changes.done = changes.done.or(tx.changes.done.take());
+        if let Some(done) = changes.done {
+            tx.earlier_done.extend(tx.changes.done.replace(done));
+        }
         Ok(())
     }
 
@@ -150,6 +154,29 @@ impl TransactionalStore for Ledger {
             std::future::pending::<()>().await;
         }
         Ok(TxAnswer::Settled(response))
+    }
+
+    fn commits_many(&self) -> bool {
+        true
+    }
+
+    async fn commit_many(&self, tx: LedgerTx, requests: Vec<SettleRequest>) -> Result<bool> {
+        for SettleRequest { claim, .. } in &requests {
+            let is_claimed = |record: Record| {
+                record.fence == claim.fence && matches!(record.phase, Phase::InProgress { .. })
+            };
+            if !self.get(&claim.key).await?.is_some_and(is_claimed) {
+                return Ok(false);
+            }
+        }
+        let earlier =
+            tx.earlier_done.into_iter().map(|done| QueueChanges { done: Some(done), ..Default::default() });
+        let changes =
+            [tx.changes].into_iter().chain(earlier).chain(std::iter::repeat(QueueChanges::default()));
+        let responses = self.queue().unwrap().settle_with(requests.into_iter().zip(changes).collect()).await;
+        responses.into_iter().try_for_each(|response| response.map(drop))?;
+        self.rows.lock().unwrap().extend(tx.rows);
+        Ok(true)
     }
 
     async fn commit_alone(&self, tx: LedgerTx) -> Result<bool> {

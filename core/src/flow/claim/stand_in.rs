@@ -11,6 +11,7 @@ use super::stored_content::StoredJob;
 use crate::claim::{Phase, Stage};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
+use crate::flow::execution::expiry;
 use crate::flow::execution::recover::permanent_failure;
 use crate::flow::{AttemptError, Flow, Lease};
 use crate::message::delivery::Delivery;
@@ -101,12 +102,20 @@ const fn with_key(key: DedupKey) -> Identity {
 }
 
 /// Returns how the attempt of a message with a stand-in ID ends. `problem` is why it has no ID.
-pub(in crate::flow) fn refuse(lease: &mut Lease, problem: &str) -> AttemptError {
+pub(in crate::flow) fn refuse(
+    flow: &Flow,
+    lease: &mut Lease,
+    delivery: &Delivery,
+    problem: &str,
+) -> AttemptError {
     lease.permit = None;
     if let Stage::DeadLetter(reason) = &lease.claim().stage {
         return AttemptError::DeadLetterPending(reason.clone());
     }
     let (_, position, _) = lease.log_fields();
     tracing::warn!(position, problem, "the message has no usable ID");
+    if expiry::must_dead_letter(flow, lease, delivery) {
+        return expiry::failure();
+    }
     permanent_failure(FailReason::Rejected(truncate_reason(problem.to_owned())))
 }

@@ -52,6 +52,8 @@ pub(crate) async fn notify(
         // Its ID has expired, so it may be a duplicate of a completed message too.
         DeadLetterReason::Failed(reason) if *reason == FailReason::late() => return Ok(()),
         DeadLetterReason::Failed(reason) if reason.is_by_operator() => return Ok(()),
+        // A message with a stand-in ID has this reason, whoever has failed it.
+        DeadLetterReason::BadId(text) if FailReason::Parked(text.clone()).is_by_operator() => return Ok(()),
         DeadLetterReason::Failed(_) => dead_letter.key.is_some(),
         _ => false,
     };

@@ -153,23 +153,27 @@ impl Operator {
             Some(StoredEntry { block, ..StoredEntry::new(queue, listed, &format!("k{order}")) })
         };
         let mut entries: Vec<_> = found.into_iter().zip(orders).map(decode).collect();
-        let placeholders = entries.iter_mut().flatten().filter(|first| first.is_placeholder());
-        join_calls(placeholders.map(|placeholder| self.name_successor(placeholder)).collect()).await?;
+        let stand_ins = entries.iter_mut().flatten().filter(|first| first.has_stand_in_id());
+        join_calls(stand_ins.map(|first| self.name_successor(first)).collect()).await?;
         Ok(entries)
     }
 
-    /// Gives a `placeholder` with a stand-in ID the key under which its message has failed since, if there is one.
-    async fn name_successor(&self, placeholder: &mut StoredEntry) -> Result<(), StoreError> {
-        let stand_in = placeholder.key.as_ref().filter(|key| is_stand_in(key.id().as_str()));
-        let Some(stand_in) = stand_in else { return Ok(()) };
+    /// Gives an entry with a stand-in ID the key under which its message is retried, or has failed, if there is one.
+    async fn name_successor(&self, first: &mut StoredEntry) -> Result<(), StoreError> {
+        let Some(stand_in) = &first.key else { return Ok(()) };
         for successor in successors::read(&self.store, stand_in).await? {
-            let record = self.call(self.store.get(&successor)).await?;
-            if record.is_some_and(|record| matches!(record.phase, Phase::Failed(_))) {
-                placeholder.key = Some(successor.clone());
-                placeholder.claimed_key = Some(successor);
+            let Some(record) = self.call(self.store.get(&successor)).await? else { continue };
+            if !first.is_placeholder() || matches!(record.phase, Phase::Failed(_)) {
+                first.claimed_key = Some(successor);
                 break;
             }
         }
         Ok(())
+    }
+}
+
+impl StoredEntry {
+    pub(super) fn has_stand_in_id(&self) -> bool {
+        self.key.as_ref().is_some_and(|key| is_stand_in(key.id().as_str()))
     }
 }

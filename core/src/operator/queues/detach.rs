@@ -18,7 +18,7 @@ use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::operator::Operator;
 use crate::outbox::Content;
-use crate::queue_format::entry_id;
+use crate::queue_format::{entry_id, successors};
 use crate::store::queue::{AcceptRequest, Entry, EntryId, Handover, HandoverKind, QueueName, Verdict};
 use crate::store::system_tables::encoding_error;
 use crate::store::{DedupStoreExt, no_queue_error};
@@ -38,8 +38,8 @@ impl Operator {
     /// Detaches the `first` entry of a key, or continues from a backup that a crash has left. Returns `false` if that is
     /// not possible now, for example because its handler is running.
     pub(super) async fn detach(&self, queue: &QueueName, first: &StoredEntry) -> Result<bool, StoreError> {
-        let Some(key) = &first.key else { return Ok(false) };
-        let record = self.call(self.store.get(key)).await?;
+        let (Some(key), Some(claimed_key)) = (&first.key, &first.claimed_key) else { return Ok(false) };
+        let record = self.call(self.store.get(claimed_key)).await?;
         let record = match record.as_ref().map(|record| (&record.phase, record)) {
             Some((
                 Phase::Released { .. } | Phase::InProgress { stage: Stage::Run, started: false, .. },
@@ -59,7 +59,7 @@ impl Operator {
         {
             return Ok(false);
         }
-        let Ok(claim) = self.claim_for_change(key, Some(record)).await? else { return Ok(false) };
+        let Ok(claim) = self.claim_for_change(claimed_key, Some(record)).await? else { return Ok(false) };
         let moved =
             if claim.stage == Stage::Run { self.move_entry(queue, key, first).await } else { Ok(false) };
         self.call(self.store.settle(&claim, Transition::Release { delay: Duration::ZERO })).await?;
@@ -89,6 +89,10 @@ impl Operator {
         };
         if self.store_unordered(queue, key, entry_id(key), &backup).await?.is_none() {
             return Ok(false);
+        }
+        // The new entry has an empty note.
+        if let Some(successor) = seen.claimed_key.as_ref().filter(|claimed_key| *claimed_key != key) {
+            successors::write(&self.store, key, std::slice::from_ref(successor)).await?;
         }
         self.finish_entry(queue, &backup, Verdict::Done).await.map(|()| true)
     }

@@ -10,6 +10,7 @@ use super::{Retries, StoredEntry, key_in_queue, shell_word, user_queue};
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
+use crate::message::stand_in::is_stand_in;
 use crate::operator::exclusions::Exclusions;
 use crate::operator::{DeadLetterKind, Filter, Operator, Result};
 use crate::store::missing_response;
@@ -72,6 +73,12 @@ impl fmt::Display for Holder {
              {filter}{}`, or skip it with `einmal archive {filter}`.",
             self.exclusions.flags()
         )?;
+        if is_stand_in(id) {
+            write!(
+                f,
+                " Its message has no ID, so fix the consumer's ID setting first, or add `--as ID` to the redrive."
+            )?;
+        }
         self.exclusions.warning().map_or(Ok(()), |warning| write!(f, " {warning}"))
     }
 }
@@ -164,7 +171,9 @@ impl Operator {
         let scope = Some(holder.key.scope().as_str().to_owned());
         let ids = vec![holder.key.id().as_str().to_owned()];
         let mut found = self.dead_letters(&Filter { scope, ids, ..Filter::default() }, MAX_SAME_ID).await?;
-        found.retain(|dead_letter| dead_letter.kind == DeadLetterKind::Operation);
+        // A conflict has the same ID.
+        found
+            .retain(|dead_letter| dead_letter.kind == DeadLetterKind::Operation || dead_letter.key.is_none());
         if let Some(newest) = found.iter().max_by_key(|dead_letter| dead_letter.at) {
             holder.exclusions = Exclusions::new(newest, self.now());
         }

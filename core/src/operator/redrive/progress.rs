@@ -82,7 +82,10 @@ impl Progress {
     /// Describes the step of the next outcome: its size, the number of outcomes that it still needs, and its rate if
     /// it is a ramp step.
     fn step(&self) -> (u32, u32, Option<u32>) {
-        let mut outcomes = self.done + self.failed - self.in_doubt;
+        Self::step_after(self.done + self.failed - self.in_doubt)
+    }
+
+    fn step_after(mut outcomes: u32) -> (u32, u32, Option<u32>) {
         for (size, rate) in RAMP {
             if outcomes < size {
                 return (size, size - outcomes, Some(rate));
@@ -97,8 +100,10 @@ impl Progress {
     pub(crate) fn allowed(&self, options: &RedriveOptions, snoozing: usize) -> (usize, u32) {
         let (max, rate) = match self.step() {
             _ if self.is_halted => (0, 1),
-            (_, outcomes_needed, Some(rate)) => {
-                (MAX_IN_FLIGHT.min(outcomes_needed as usize + snoozing), rate)
+            (_, outcomes_needed, Some(_)) => {
+                // Parks for old doubts raise the rate, or thousands of them would delay the other messages for an hour.
+                let (.., rate) = Self::step_after(self.done + self.failed);
+                (MAX_IN_FLIGHT.min(outcomes_needed as usize + snoozing), rate.unwrap_or(options.rate))
             }
             _ => (MAX_IN_FLIGHT, options.rate),
         };

@@ -65,7 +65,8 @@ pub(in crate::worker) enum Resume {
 /// belongs to a message, or to the key's own lane.
 pub(in crate::worker) struct KeyTicket {
     events: UnboundedSender<Event>,
-    key: usize,
+    /// The gate's index of the ordering key.
+    pub(in crate::worker) key: usize,
     pub(in crate::worker) index_in_batch: usize,
     pub(in crate::worker) was_slow: bool,
 }

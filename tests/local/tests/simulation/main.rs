@@ -24,6 +24,7 @@
     reason = "a test reports a fault by failing"
 )]
 
+mod bad_deploy;
 mod batch_outages;
 mod batch_recovery;
 mod batch_throttles;

@@ -6,6 +6,7 @@ mod held_keys;
 mod holders;
 mod jobs;
 mod redrive;
+mod without_ids;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};

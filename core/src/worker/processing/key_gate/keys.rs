@@ -201,7 +201,9 @@ impl Keys {
             // A key with a whole batch waiting would take the capacity of the others.
             let slow_after = if key.waiting.len() >= batch_size { OFFLOAD_AFTER } else { delay };
             if matches!(key.state, State::Running { since, .. } if since + slow_after <= now) {
-                key.waiting.iter_mut().rev().all(|item| item.can_offload() && item.offload());
+                // A message that has just returned needs its content to begin its wait, or to hold its key.
+                let behind = key.waiting.iter_mut().skip(key.needs_lane.into());
+                behind.rev().all(|item| item.can_offload() && item.offload());
             }
         }
         ready.retain(self, |keys, index| {

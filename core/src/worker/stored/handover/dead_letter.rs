@@ -1,7 +1,10 @@
 //! Stores the [`placeholder`] of a broker's message that was dead-lettered without having waited in the store.
+//!
+//! Invariant: A dead letter holds its key even if its message was offloaded.
+//! Tested by `no_message_overtakes_a_dead_letter_in_a_backlog`.
 
 use super::{Handovers, Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
-use crate::flow::disposition::{Disposition, Later, Settled};
+use crate::flow::disposition::{Disposition, Later, Settled, Unsettled};
 use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
 use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
 use crate::worker::Shared;
@@ -20,6 +23,13 @@ pub(in crate::worker) async fn hold_key(
     item: &mut InFlight,
     settled: Settled,
 ) -> Disposition {
+    // An offloaded message has no key, and one that was fetched again may have yet to be decoded.
+    if !item.load().await {
+        return Disposition::Unsettled(Unsettled::Cancelled);
+    }
+    if let Err(unsettled) = item.identify().await {
+        return Disposition::Unsettled(unsettled);
+    }
     let has_own_key =
         |handovers: &&Handovers| handovers.key(&item.message.delivery).is_some_and(|key| !key.is_empty());
     let handovers = shared.handovers_for(item).filter(has_own_key);

@@ -82,12 +82,12 @@ impl InFlightEntries {
         if verdict != Verdict::Done {
             return Ok(verdict);
         }
-        // The record has the retention of a holder, and no duplicate will ever have its ID.
-        if store.call(store.get(key)).await?.is_some_and(|record| matches!(record.phase, Phase::Failed(_))) {
-            store.call(store.forget(key)).await?;
-        }
         for successor in successors::read(store, key).await? {
             let verdict = self.check(&successor).await?;
+            // The entry is about to run in place of a stranded successor, which its own failure would prevent.
+            if matches!(verdict, Verdict::Wait { delay: Duration::ZERO, .. }) {
+                store.call(store.forget(key)).await?;
+            }
             if verdict != Verdict::Done {
                 return Ok(verdict);
             }
