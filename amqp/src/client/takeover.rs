@@ -42,7 +42,7 @@ enum Others {
     Absent,
     /// The queue looks empty and unused, which is not believed yet.
     Unconfirmed,
-    /// The broker has not counted them, for now or for good.
+    /// The broker has not counted them, temporarily or permanently.
     Unknown,
 }
 

@@ -206,7 +206,7 @@ async fn run_and_commit(
     conflicts: u32,
 ) -> RunEnd {
     if let Some(problem) = message.id_problem().filter(|_| lease.is_enforced()) {
-        let refusal = stand_in::refuse(flow, &mut lease, &message.delivery, problem);
+        let refusal = stand_in::refuse(flow, &mut lease, &message.delivery, signals.stop, problem);
         return RunEnd::Failed(lease, refusal);
     }
     let ran = tokio::select! {

@@ -373,11 +373,7 @@ impl Execution<'_> {
                         self.progress.open.push(index);
                         self.to_accept.push((index, dead_letter, failed_in));
                     }
-                    RedriveDecision::AlreadyCompleted => {
-                        // A duplicate may wait behind the placeholder, which must then run in its place.
-                        self.operator.store_successors(vec![&dead_letter]).await?;
-                        self.end_without_run(index);
-                    }
+                    RedriveDecision::AlreadyCompleted => self.end_without_run(index),
                     RedriveDecision::IdReused | RedriveDecision::Refused => self.progress.refused += 1,
                 }
             }
@@ -435,9 +431,10 @@ impl Execution<'_> {
         }
         for ((index, dead_letter, _), response) in batch.iter().zip(responses) {
             match response {
-                Some(AcceptAnswer::Accepted(_)) => {
-                    self.runs.insert(*index, Runs::new([dead_letter]));
-                    self.log.push(dead_letter.log_entry(), self.operator.store.clock.monotonic());
+                Some(AcceptAnswer::Accepted(_)) => self.record_enqueued(*index, dead_letter),
+                Some(AcceptAnswer::Known(record)) if dead_letter.must_pass_duplicate(&record) => {
+                    self.operator.pass_duplicate(dead_letter, &self.queue, self.in_order).await?;
+                    self.record_enqueued(*index, dead_letter);
                 }
                 Some(AcceptAnswer::Known(record))
                     if dead_letter.decide(Some(&record)) == RedriveDecision::AlreadyCompleted =>
@@ -468,6 +465,11 @@ impl Execution<'_> {
         let (_, rate) = self.progress.allowed(&self.plan.options, 0);
         self.next_at = self.next_at.saturating_sub(Duration::from_secs(1) / rate.max(1));
         Ok(())
+    }
+
+    fn record_enqueued(&mut self, index: u32, dead_letter: &Candidate) {
+        self.runs.insert(index, Runs::new([dead_letter]));
+        self.log.push(dead_letter.log_entry(), self.operator.store.clock.monotonic());
     }
 
     fn end_without_run(&mut self, index: u32) {

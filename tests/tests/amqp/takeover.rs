@@ -57,7 +57,8 @@ impl Hook for Script {
                 frame[11..13].copy_from_slice(&406_u16.to_be_bytes());
             }
             QUEUE_DECLARE_OK if has_name(11) => {
-                if responses.pop_front_if(|next| *next != Response::Error) == Some(Response::Zeros) {
+                let response = responses.pop_front_if(|next| *next != Response::Error);
+                if response == Some(Response::Zeros) {
                     let end = frame.len() - 1;
                     frame[end - 8..end].fill(0);
                 }

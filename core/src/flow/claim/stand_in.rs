@@ -8,11 +8,14 @@
 //! Tested by `messages_without_ids_keep_their_places_around_a_good_one`.
 
 use super::stored_content::StoredJob;
+use crate::cancellation::Stop;
 use crate::claim::{Phase, Stage};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
+use crate::flow::execution::attempt::stop_reason;
 use crate::flow::execution::expiry;
 use crate::flow::execution::recover::permanent_failure;
+use crate::flow::outcome::retries::other_sources;
 use crate::flow::{AttemptError, Flow, Lease};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
@@ -106,11 +109,16 @@ pub(in crate::flow) fn refuse(
     flow: &Flow,
     lease: &mut Lease,
     delivery: &Delivery,
+    stop: Stop<'_>,
     problem: &str,
 ) -> AttemptError {
     lease.permit = None;
     if let Stage::DeadLetter(reason) = &lease.claim().stage {
         return AttemptError::DeadLetterPending(reason.clone());
+    }
+    // If the message ahead of it has just become a dead letter, its turn has not come.
+    if let Some(stopped) = stop_reason(lease, stop).or_else(|| other_sources::check(flow, lease)) {
+        return stopped;
     }
     let (_, position, _) = lease.log_fields();
     tracing::warn!(position, problem, "the message has no usable ID");

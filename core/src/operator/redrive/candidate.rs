@@ -397,7 +397,9 @@ impl Candidate {
             (KeySource::Own, _) => decide_operation(&self.key, self.stored.metadata.id.as_deref(), record),
             (_, Phase::Completed(_)) => RedriveDecision::AlreadyCompleted,
             // A duplicate is in the store's queue, and becomes a dead letter itself if it fails.
-            (_, Phase::Released { .. } | Phase::InProgress { .. }) if record.is_accepted() => {
+            (_, Phase::Released { .. } | Phase::InProgress { .. })
+                if record.is_accepted() && !self.must_pass_duplicate(record) =>
+            {
                 RedriveDecision::AlreadyCompleted
             }
             // The broker dead-lettered the message during an attempt, or between two attempts. If its claim is still
@@ -405,6 +407,13 @@ impl Candidate {
             (_, Phase::Released { .. } | Phase::InProgress { .. }) => RedriveDecision::Run(None),
             _ => RedriveDecision::Refused,
         }
+    }
+
+    /// Returns whether `record` is that of a duplicate which may wait behind this dead letter's own placeholder.
+    pub(crate) fn must_pass_duplicate(&self, record: &Record) -> bool {
+        let is_waiting =
+            record.is_accepted() && matches!(record.phase, Phase::Released { .. } | Phase::InProgress { .. });
+        is_waiting && matches!(self.key_source, KeySource::Found) && self.stand_in().is_some()
     }
 
     /// Returns the marker to set once the message is accepted.

@@ -104,8 +104,25 @@ async fn redelivery_under_the_real_id_keeps_the_place_of_its_dead_letter() {
     running.source.push(without_id(0, "a2"));
     assert_eq!(world.done_after(40).await, "b2");
     world.redrive().await;
-    assert_eq!(world.done_after(320).await, "a2 a4 a6 a8 b2");
+    assert_eq!(world.done_after(10).await, "a2 a4 a6 a8 b2");
     assert!(is_queue_empty(&world.store).await);
+}
+
+#[tokio::test]
+async fn adjacent_stored_messages_without_ids_are_dead_lettered_one_at_a_time() {
+    let world = World::new();
+    let mut running = world.unfixed();
+    for delivery in
+        [without_id(0, "a0"), record(1, "a2"), without_id(2, "a4"), without_id(3, "a6"), record(4, "a8")]
+    {
+        running.source.push(delivery);
+    }
+    for (id, done) in [("a0", "a0 a2"), ("a4", "a0 a2 a4"), ("a6", "a0 a2 a4 a6 a8")] {
+        world.done_after(10).await;
+        assert_eq!(world.dead_letters().await.len(), 1);
+        world.redrive_as(id).await;
+        assert_eq!(world.done_after(20).await, done);
+    }
 }
 
 #[tokio::test]
