@@ -239,8 +239,20 @@ impl Replica {
     /// Waits until the replica has seen another consumer, and then lets more time pass than a rollout takes.
     pub(super) fn outlast_rollout(&mut self) {
         self.until("has_others=true");
-        self.0.signal(Signal::USR1);
-        self.until("is_lasting=true");
+        loop {
+            let earlier = self.log().len();
+            self.0.signal(Signal::USR1);
+            // The skip times out a store call that is in flight. The replica then subscribes again, and starts over.
+            self.0.until("lasting or new consumers", |worker| {
+                let log = worker.log.lock().unwrap();
+                let restarted = log[earlier..].split_once("has_others=false");
+                log.contains("is_lasting=true")
+                    || restarted.is_some_and(|(_, since)| since.contains("has_others=true"))
+            });
+            if self.log().contains("is_lasting=true") {
+                return;
+            }
+        }
     }
 
     /// Shuts down, and returns the warnings and errors.
