@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use einmal::__private::tx_capacity::TxCapacity;
 use einmal::check::Finding;
 use einmal::claim::{Claim, SettleRequest, Token, Transition};
 use scopeguard::ScopeGuard;
@@ -141,28 +142,39 @@ const MAX_HANDOVER: Duration = Duration::from_millis(250);
 
 /// A transaction that was begun with the previous commit, before its handler asked for it.
 pub(crate) struct EarlyBegin {
-    sent_at: Instant,
-    /// The token of the claim that the previous commit marked as started, if any.
-    next: Option<Token>,
+    pub(crate) sent_at: Instant,
+    /// The token of the next claim in the previous commit's lane, if any.
+    pub(crate) next: Option<Token>,
     /// The newest request for a slot at that time, if handlers were waiting for one.
     ticket: Option<u64>,
 }
 
+/// Returns the token of the claim that the commit of `requests` marks as started.
+pub(crate) fn next_in_lane(requests: &[SettleRequest]) -> Option<Token> {
+    requests.last().filter(|last| last.verb == Transition::Started).map(|last| last.claim.token)
+}
+
 impl EarlyBegin {
+    /// Notes who is waiting. Call it just before the commit is sent.
+    pub(crate) fn new(capacity: &TxCapacity, next: Option<Token>) -> Self {
+        Self { sent_at: Instant::now(), next, ticket: capacity.waiting_ticket() }
+    }
+
     /// Decides whether the commit of `requests` should also begin the next transaction. Behind a pooler it never
     /// does, because the open transaction would keep a server connection from other clients. Nor does it above
     /// `READ COMMITTED`, where the `BEGIN` is sent with the statement that locks the claims.
     pub(crate) fn after(store: &StoreInner, requests: &[SettleRequest]) -> Option<Self> {
-        let last = requests
-            .last()
-            .filter(|_| store.has_session_state() && store.isolation == Isolation::ReadCommitted)?;
-        let next = (last.verb == Transition::Started).then_some(last.claim.token);
-        let ticket = store.tx_capacity.waiting_ticket();
-        (next.is_some() || ticket.is_some() || store.connections.has_waiting_handlers()).then(|| Self {
-            sent_at: Instant::now(),
-            next,
-            ticket,
-        })
+        if requests.is_empty() || !store.has_session_state() || store.isolation != Isolation::ReadCommitted {
+            return None;
+        }
+        let begin = Self::new(&store.tx_capacity, next_in_lane(requests));
+        let is_awaited = begin.next.is_some() || begin.ticket.is_some();
+        (is_awaited || store.connections.has_waiting_handlers()).then_some(begin)
+    }
+
+    /// Returns whether every handler that has a slot now had asked for it when the commit was sent.
+    pub(crate) fn follows_all_requests(&self, capacity: &TxCapacity) -> bool {
+        self.ticket.is_some_and(|ticket| capacity.has_granted_only_up_to(ticket))
     }
 
     /// Returns whether `claim` may use this transaction. PostgreSQL fixes `now()` at `BEGIN`, and the handler must
@@ -171,8 +183,7 @@ impl EarlyBegin {
     fn is_usable_for(&self, store: &StoreInner, claim: &Claim, requested_at: Instant) -> bool {
         self.next == Some(claim.token)
             || requested_at <= self.sent_at
-            || (requested_at < self.sent_at + MAX_HANDOVER
-                && self.ticket.is_some_and(|ticket| store.tx_capacity.has_granted_only_up_to(ticket)))
+            || (requested_at < self.sent_at + MAX_HANDOVER && self.follows_all_requests(&store.tx_capacity))
     }
 }
 

@@ -10,11 +10,13 @@ mod errors;
 mod handler_commits;
 mod isolation;
 mod pool;
+mod probe;
 mod release;
 #[cfg(any(feature = "sea-orm-1", feature = "sea-orm-2"))]
 pub(crate) mod sea_orm;
 mod server_clock;
 mod single_write;
+mod spares;
 #[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
 mod sqlx;
 mod statements;
@@ -41,11 +43,11 @@ use einmal::{
 };
 use scopeguard::ScopeGuard;
 
-use self::begin::{IS_WRITABLE, READ_ONLY};
+use self::begin::{Attempt, READ_ONLY};
 use self::errors::explain;
 use self::server_clock::ServerClock;
+use self::spares::Spares;
 use self::statements::TextStatements;
-use crate::begin::TimeLimits;
 use crate::commit::{CHECK, single_outcome};
 use crate::config::PostgresConfigBuilder;
 use crate::handler_error::with_role_remedy;
@@ -64,7 +66,7 @@ pub use pool::{ClientError, TxPool};
 /// whole transaction when a nested `begin` fails or is cancelled, and the outcome would then be committed without its
 /// effect.
 const IS_OPEN: &str = "current_setting(CASE current_setting('einmal.tx', true) WHEN 'open' THEN 'einmal.tx'
-    ELSE 'einmal.the_transaction_ended_in_its_handler' END) = 'open'";
+    ELSE 'einmal.the_transaction_ended_in_its_handler' END) IS NOT NULL";
 
 /// A [`PostgresStore`] whose handlers get their transactions from your own connection pool. Claims and renewals still
 /// use the store's connections.
@@ -72,6 +74,9 @@ const IS_OPEN: &str = "current_setting(CASE current_setting('einmal.tx', true) W
 /// Handlers return their client's errors with `?`. Errors are classified, and timeouts apply, in the same way as for
 /// a [`PostgresTx`](crate::PostgresTx). With sqlx or SeaORM, the idle timeout already runs before the handler's first
 /// statement.
+///
+/// With sqlx's own `PgPool`, a connection passes from a commit to a waiting message without returning to the pool, for
+/// up to a second. It returns after each message if the pool's `after_release` or `before_acquire` hook always runs SQL.
 ///
 /// A connection is closed, so that the pool replaces it, if it is read-only, leads to a different server than the
 /// store, or has stale prepared statements that cannot be cleared.
@@ -119,6 +124,7 @@ pub struct Inbox<P> {
     sql: Arc<TextStatements>,
     stale: Arc<StaleStatements>,
     server_clock: Arc<ServerClock>,
+    spares: Arc<Spares>,
     has_single_write: bool,
     /// Set by the first postponed removal, so that an inbox without jobs never checks for any.
     postpones_removals: Arc<AtomicBool>,
@@ -134,6 +140,7 @@ impl<P> Clone for Inbox<P> {
             sql: Arc::clone(&self.sql),
             stale: Arc::clone(&self.stale),
             server_clock: Arc::clone(&self.server_clock),
+            spares: Arc::clone(&self.spares),
             has_single_write: self.has_single_write,
             postpones_removals: Arc::clone(&self.postpones_removals),
             expects_handler_commits: Arc::clone(&self.expects_handler_commits),
@@ -239,16 +246,18 @@ impl<P: TxPool> Inbox<P> {
         let size = pool.max_connections().map_or(PoolSize::Unknown, PoolSize::Shared);
         let mut inbox = Self {
             capacity: TxCapacity::new(size, store.inner.connections.timeout),
-            sql: Arc::new(TextStatements::new(&store.inner)),
+            sql: Arc::new(TextStatements::new::<P>(&store.inner)),
             store,
             pool,
             stale: Arc::default(),
             server_clock: Arc::default(),
+            spares: Arc::default(),
             has_single_write: false,
             postpones_removals: Arc::default(),
             expects_handler_commits: Arc::default(),
         };
-        let (mut tx, matching_rows) = inbox.begin_with(begin::is_server(), vec![server]).await?;
+        let (sql, params) = begin::is_server(&server);
+        let (mut tx, matching_rows) = inbox.begin_with(sql, params).await?;
         if matching_rows != 1 {
             return misuse(
                 "the pool leads to another database than the store: effects and outcomes must be in the same database",
@@ -264,7 +273,7 @@ impl<P: TxPool> Inbox<P> {
                 configured.sql()
             ));
         }
-        if let Ok(0) = P::execute(&mut tx, IS_WRITABLE, &[]).await {
+        if let Ok(0) = P::execute(&mut tx, &inbox.sql.is_writable, &[]).await {
             return misuse(READ_ONLY);
         }
         let write = inbox.store.inner.names.render("UPDATE @@records SET state = state WHERE false");
@@ -287,6 +296,7 @@ impl<P: TxPool> Inbox<P> {
             .await
             .map_err(|error| inbox.error(None, &explain::<P>(&error)))?;
         encryption::check(&inbox, tx).await?;
+        inbox.start_probe();
         let without_pool_check = inbox.clone();
         inbox.store.pool_check = Some(Arc::new(PoolCheck {
             run: Box::new(move || Box::pin(without_pool_check.clone().check_queue())),
@@ -338,17 +348,16 @@ impl<P: TxPool> TransactionalStore for Inbox<P> {
         others: &[&Claim],
         time_limit: Duration,
     ) -> Result<P::Tx, StoreError> {
-        let limits = TimeLimits::new(first, time_limit);
-        let is_retry = first.counters.failures > 0;
+        let attempt = Attempt::new(first, time_limit);
         let only = others.is_empty().then_some(first);
         // If a claim is lost, no lock is needed, because the commit refuses it.
         if self.locks_claims()
             && let Some(tx) =
-                self.begin_with_locked_claims(LockArguments::new(first, others), limits, is_retry).await?
+                self.begin_with_locked_claims(LockArguments::new(first, others), attempt).await?
         {
             return self.mark(tx, only).await;
         }
-        self.mark(self.begin_for_handler(limits, is_retry).await?, only).await
+        self.mark(self.begin_for_handler(attempt).await?, only).await
     }
 
     fn tx_capacity(&self) -> Option<&TxCapacity> {
@@ -557,6 +566,7 @@ impl<P: TxPool> DedupStore for Inbox<P> {
     }
 
     async fn close_store(&self) -> Result<(), StoreError> {
+        self.return_spares();
         self.store.close_store().await
     }
 

@@ -26,7 +26,7 @@ use crate::error::{CallError, Cause, classify, error_chain};
 use crate::isolation::Isolation;
 use crate::pipeline::{ReadyStatement, pipeline};
 use crate::sequences::{self, Sequences};
-use crate::server::{CurrentServer, IDENTITY};
+use crate::server::{self, CurrentServer};
 use crate::session::{ConnectContext, Manager, PooledSession};
 use crate::silence::{self, spawn_cleanup};
 
@@ -41,7 +41,7 @@ pub(crate) const GRACE: Duration = Duration::from_secs(1);
 /// The session settings of the store's own connections, which override the options in the address. The statements in
 /// the module `single_key` rely on them, whereas the SQL functions set their own. `einmal.store` makes a new session
 /// pin its `synchronous_commit`.
-const STORE_OPTIONS: &str = "-c einmal.store=on -c default_transaction_isolation=read\\ committed -c lock_timeout=100 \
+pub(crate) const STORE_OPTIONS: &str = "-c einmal.store=on -c default_transaction_isolation=read\\ committed -c lock_timeout=100 \
      -c plan_cache_mode=force_generic_plan -c enable_seqscan=off -c jit=off";
 
 #[derive(Clone)]
@@ -246,7 +246,7 @@ impl Connections {
 
     /// Queries the identity of the server that the store's connections currently lead to.
     pub(crate) async fn identify_server(&self) -> Result<String, CallError> {
-        let identity: String = self.value(&format!("SELECT {IDENTITY}")).await?;
+        let identity: String = self.value(&format!("SELECT {}", server::identity())).await?;
         self.current_server.set(&identity.as_str().into());
         Ok(identity)
     }

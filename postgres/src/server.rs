@@ -6,15 +6,35 @@ use tokio_postgres::{Client, Error};
 
 use crate::durability::COMMIT_LEVEL;
 
-/// An SQL expression that distinguishes a database from all others, including its standbys. A restart changes it too.
-pub(crate) const IDENTITY: &str = "concat(
-    (SELECT oid FROM pg_database WHERE datname = current_database()), ' ', extract(epoch FROM pg_postmaster_start_time())
-)";
+/// An SQL expression that distinguishes a database from all others that exist, including its standbys. A restart
+/// changes it too. It reads no table and computes no `numeric`, because an inbox checks it in each transaction.
+pub(crate) const DATABASE: &str =
+    "concat((date_part('epoch', pg_postmaster_start_time()) * 1000000)::int8, ' ', current_database())";
+
+/// Returns an SQL expression that also distinguishes a database from an earlier one of the same name.
+pub(crate) fn identity() -> String {
+    format!("concat((SELECT oid FROM pg_database WHERE datname = current_database()), ' ', {DATABASE})")
+}
+
+/// Returns the value of [`DATABASE`] that is part of a value of [`identity`].
+pub(crate) fn database_in(identity: &str) -> &str {
+    identity.split_once(' ').map_or(identity, |(_, database)| database)
+}
 
 /// Returns an SQL expression for a timeout setting in milliseconds. It is NULL if the timeout is off or the server
 /// lacks it.
 pub(crate) fn timeout_millis(setting: &str) -> String {
-    format!("nullif((extract(epoch FROM current_setting('{setting}', true)::interval) * 1000)::int8, 0)")
+    format!("(date_part('epoch', nullif(current_setting('{setting}', true), '0')::interval) * 1000)::int8")
+}
+
+/// Selects `lz4` for this session if the server has it, and nobody has chosen a method. With the default, `pglz`,
+/// storing a large message takes twice as long.
+const PREFER_LZ4: &str = "SELECT set_config(name, 'lz4', false) FROM pg_settings
+    WHERE name = 'default_toast_compression' AND source = 'default' AND 'lz4' = ANY (enumvals)";
+
+/// Speeds up large messages on a direct connection of the store's pool. A server may refuse that.
+pub(crate) async fn prefer_lz4(client: &Client) {
+    drop(client.batch_execute(PREFER_LZ4).await);
 }
 
 /// The server's identity and settings at the time a connection was opened. The timeouts are in milliseconds.
@@ -39,8 +59,9 @@ impl ServerInfo {
             "transaction_timeout",
         ];
         let sql = format!(
-            "SELECT {IDENTITY}, current_setting('default_transaction_isolation'), {},
+            "SELECT {}, current_setting('default_transaction_isolation'), {},
             CASE current_setting('einmal.store', true) WHEN 'on' THEN set_config('synchronous_commit', {COMMIT_LEVEL}, false) END",
+            identity(),
             timeouts.map(timeout_millis).join(", ")
         );
         let row = client.query_typed_one(&sql, &[]).await?;

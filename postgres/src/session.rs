@@ -23,8 +23,9 @@ use tokio_postgres::{Config, Error, Socket};
 use crate::begin::{EarlyBegin, TimeLimits};
 use crate::error::{CallError, connect_error, error_chain, is_tls_refused, is_tls_required};
 use crate::heartbeat::Heartbeat;
+use crate::pool::STORE_OPTIONS;
 use crate::pool_password::PoolPassword;
-use crate::server::{CurrentServer, ServerInfo};
+use crate::server::{CurrentServer, ServerInfo, prefer_lz4};
 
 /// A connection that is checked out of a pool.
 pub(crate) type PooledSession = managed::Object<Manager>;
@@ -125,6 +126,7 @@ impl Manager {
         T::TlsConnect: Send,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
+        let has_store_options = server.get_options().is_some_and(|options| options.ends_with(STORE_OPTIONS));
         let current_server = context.current_server.clone();
         let pool_password = context.pool_password.clone();
         let connect = move || -> Connecting {
@@ -168,6 +170,9 @@ impl Manager {
                 let in_flight = AtomicUsize::new(0);
                 let server = ServerInfo::read(&client).await.map_err(unidentified)?;
                 context.current_server.set(&server.identity);
+                if has_store_options {
+                    prefer_lz4(&client).await;
+                }
                 Ok(Session {
                     client,
                     close_reason,

@@ -3,55 +3,34 @@
 //! The pool knows nothing of switchovers or schema changes, and would keep handing out the same unusable connection.
 //! So the statement that sets the timeouts also checks the connection, and an unusable one is replaced.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
+use std::time::Duration;
 
+use einmal::claim::{Claim, Token};
 use einmal::{StoreError, StoreErrorKind};
+use futures_util::FutureExt;
 use futures_util::future::maybe_done;
+use scopeguard::ScopeGuard;
 use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 
 use super::errors::{POOL_REMEDY, explain};
-use super::statements::TextStatements;
+use super::statements::{FirstStatements, LIMIT_PARAMS};
 use super::{ClientError, Inbox, TxPool};
 use crate::begin::TimeLimits;
 use crate::error::error_chain;
 use crate::isolation::Isolation;
 use crate::pool::GRACE;
-use crate::server::{IDENTITY, timeout_millis};
+use crate::server::{DATABASE, database_in};
+use crate::silence::spawn_cleanup;
 use crate::single_write::sql::{NOT_OPEN, needs_claim};
-use crate::stale::{end_session, has_older_statements};
+use crate::stale::end_session;
 
 pub(super) const READ_ONLY: &str = "the pool's transactions are read-only: check that its address leads to the primary, \
     and its default_transaction_read_only";
 const OTHER_SERVER: &str = "the pool leads to another server than the store: after a switchover, both addresses must lead to the new primary";
 
-pub(super) const IS_WRITABLE: &str = "SELECT 1 WHERE current_setting('transaction_read_only') = 'off'";
-
-/// Sets the transaction's timeouts, keeping the user's where they are stricter, as in [`TimeLimits::within`].
-///
-/// It selects no row if the connection is read-only, leads to a different server than `$5`, or has a statement that
-/// was prepared more than `$6` microseconds ago. A negative `$6` skips that last check.
-pub(super) static SET_LIMITS: LazyLock<String> = LazyLock::new(|| {
-    format!(
-        "SELECT set_config('idle_in_transaction_session_timeout', least(own.idle, $1::text::int8)::text, true),
-            set_config('statement_timeout', least(own.statement, $2::text::int8)::text, true),
-            CASE current_setting('lock_timeout') WHEN '0' THEN
-                set_config('lock_timeout', least(own.statement - own.statement / 10, $3::text::int8)::text, true) END,
-            set_config('einmal.paused_idle_timeout', $4, true), set_config('einmal.tx', 'open', true),
-            set_config('einmal.default_read_only', current_setting('default_transaction_read_only'), true)
-        FROM (SELECT {}, {} OFFSET 0) own (idle, statement)
-        WHERE current_setting('transaction_read_only') = 'off' AND {IDENTITY} = $5
-            AND CASE WHEN $6::text::int8 < 0 THEN true ELSE NOT {} END",
-        timeout_millis("idle_in_transaction_session_timeout"),
-        timeout_millis("statement_timeout"),
-        has_older_statements("$6::text::int8"),
-    )
-});
-
-/// The number of parameters of [`SET_LIMITS`].
-pub(super) const LIMIT_PARAMS: usize = 6;
-
-pub(super) type SelectStatement = fn(&TextStatements) -> &String;
+pub(super) type SelectStatement = fn(&FirstStatements) -> &String;
 
 /// Pauses the idle and transaction timeouts. They are not needed before the first statement, because the transaction
 /// holds no lock until then. A transaction that begins with locks has a paused timeout of 0, and is never paused.
@@ -68,6 +47,24 @@ const RESUME_TIMEOUTS: &str =
 const IS_OLDER_SESSION: &str = "SELECT 1 FROM pg_stat_activity
     WHERE pid = pg_backend_pid() AND backend_start < clock_timestamp() - $1::text::int8 * interval '1 microsecond'";
 
+/// What a handler's transaction needs to know about its first claim.
+#[derive(Clone, Copy)]
+pub(super) struct Attempt {
+    token: Token,
+    limits: TimeLimits,
+    is_retry: bool,
+}
+
+impl Attempt {
+    pub(super) fn new(claim: &Claim, time_limit: Duration) -> Self {
+        Self {
+            token: claim.token,
+            limits: TimeLimits::new(claim, time_limit),
+            is_retry: claim.counters.failures > 0,
+        }
+    }
+}
+
 pub(super) fn pause_timeouts<P: TxPool>(tx: &mut P::Tx) {
     P::pause_until_next_use(tx, PAUSE_TIMEOUTS, RESUME_TIMEOUTS);
 }
@@ -80,21 +77,16 @@ impl<P: TxPool> Inbox<P> {
         params: Vec<String>,
     ) -> Result<(P::Tx, u64), StoreError> {
         let pool = Arc::clone(&self.pool);
-        self.detached(async move {
+        self.shielded(async move {
             let mut tx = begin_on(&pool, Isolation::ReadCommitted).await?;
             P::execute(&mut tx, &sql, &params).await.map(|rows| (tx, rows)).map_err(error_text::<P>)
         })
         .await
     }
 
-    pub(super) async fn begin_for_handler(
-        &self,
-        limits: TimeLimits,
-        is_retry: bool,
-    ) -> Result<P::Tx, StoreError> {
+    pub(super) async fn begin_for_handler(&self, attempt: Attempt) -> Result<P::Tx, StoreError> {
         let inbox = self.clone();
-        let mut tx =
-            self.detached(async move { inbox.find_usable_connection(limits, is_retry).await }).await?;
+        let mut tx = self.shielded(async move { inbox.find_usable_connection(attempt).await }).await?;
         pause_timeouts::<P>(&mut tx);
         Ok(tx)
     }
@@ -105,16 +97,16 @@ impl<P: TxPool> Inbox<P> {
         &self,
         statement: SelectStatement,
         params: Vec<String>,
-        limits: TimeLimits,
-        is_retry: bool,
+        attempt: Attempt,
     ) -> Result<Option<(P::Tx, u64)>, StoreError> {
+        let limits = attempt.limits;
         let inbox = self.clone();
         let started = Instant::now();
-        self.detached(async move {
-            let mut tx = inbox.begin_on_pool(is_retry).await?;
-            let limit_params = inbox.limit_params(TimeLimits { paused_idle: 0, ..limits });
+        self.shielded(async move {
+            let mut tx = inbox.open(attempt).await?;
+            let (first, limit_params) = inbox.first_statements(TimeLimits { paused_idle: 0, ..limits });
             let params = Vec::from_iter(limit_params.into_iter().chain(params));
-            let error = match P::execute(&mut tx, statement(&inbox.sql), &params).await {
+            let error = match P::execute(&mut tx, statement(first), &params).await {
                 Ok(rows) => return Ok(Some((tx, rows))),
                 Err(error) => explain::<P>(&error),
             };
@@ -133,9 +125,11 @@ impl<P: TxPool> Inbox<P> {
         .await
     }
 
-    /// Runs `begin` as a task, because a client that is cancelled during `BEGIN` returns the connection with its
-    /// transaction open. The task closes a connection that has gone silent. No failure here counts as an attempt.
-    async fn detached<T: Send + 'static>(
+    /// Runs `begin`, and closes a connection that has gone silent. No failure here counts as an attempt.
+    ///
+    /// If this is cancelled, `begin` continues as a task, because a client that is cancelled during `BEGIN` returns the
+    /// connection with its transaction open.
+    async fn shielded<T: Send + 'static>(
         &self,
         begin: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> Result<T, StoreError> {
@@ -143,7 +137,7 @@ impl<P: TxPool> Inbox<P> {
         let pool = Arc::clone(&self.pool);
         let timeout = connections.timeout;
         let mut begin = Box::pin(maybe_done(begin));
-        let task = tokio::spawn(async move {
+        let call = Box::pin(async move {
             if connections.responds_in_time(&mut begin).await {
                 return begin.as_mut().take_output();
             }
@@ -152,17 +146,21 @@ impl<P: TxPool> Inbox<P> {
             pool.__private_close_idle();
             None
         });
+        let mut call = scopeguard::guard(call, |call| spawn_cleanup(call.map(drop)));
+        let response = tokio::time::timeout(timeout + GRACE, &mut *call).await;
+        if response.is_ok() {
+            drop(ScopeGuard::into_inner(call));
+        }
         // sqlx retries a refused connection until its timeout, and then does not reveal the refusal.
         let or_refused = |reason: &str| {
             let remedy = &self.store.inner.connections.limit_remedy;
             format!("{reason}. If the server refuses connections instead, note that {remedy}")
         };
-        let reason = match tokio::time::timeout(timeout + GRACE, task).await {
-            Ok(Ok(Some(Ok(begun)))) => return Ok(begun),
-            Ok(Ok(Some(Err(reason)))) if reason.contains(POOL_REMEDY) => or_refused(&reason),
-            Ok(Ok(Some(Err(reason)))) => reason,
-            Ok(Err(ended)) => error_chain(&ended),
-            Ok(Ok(None)) | Err(_) => or_refused(&format!("no connection responded within {timeout:?}")),
+        let reason = match response.ok().flatten() {
+            Some(Ok(begun)) => return Ok(begun),
+            Some(Err(reason)) if reason.contains(POOL_REMEDY) => or_refused(&reason),
+            Some(Err(reason)) => reason,
+            None => or_refused(&format!("no connection responded within {timeout:?}")),
         };
         Err(StoreError::new(
             StoreErrorKind::Unavailable,
@@ -170,30 +168,39 @@ impl<P: TxPool> Inbox<P> {
         ))
     }
 
-    async fn find_usable_connection(&self, limits: TimeLimits, is_retry: bool) -> Result<P::Tx, String> {
+    async fn find_usable_connection(&self, attempt: Attempt) -> Result<P::Tx, String> {
         let started = Instant::now();
         while started.elapsed() < self.store.inner.connections.timeout {
-            let tx = self.begin_on_pool(is_retry).await?;
-            if let Some(tx) = self.check_connection(tx, limits, started).await? {
+            let tx = self.open(attempt).await?;
+            if let Some(tx) = self.check_connection(tx, attempt.limits, started).await? {
                 return Ok(tx);
             }
         }
         Err("its connections are being replaced after a switchover or a schema change".to_owned())
     }
 
-    async fn begin_on_pool(&self, is_retry: bool) -> Result<P::Tx, String> {
+    /// Returns an empty transaction, on a spare connection or on one from the pool.
+    async fn open(&self, attempt: Attempt) -> Result<P::Tx, String> {
+        let (mut tx, acquired_at) = match self.take_spare(attempt.token).await {
+            Some(spare) => spare,
+            None => (self.begin_on_pool().await?, Instant::now()),
+        };
+        self.spares.record_use(attempt.token, acquired_at);
+        // The handler may have failed on a stale statement without passing the client's error on.
+        if attempt.is_retry {
+            P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
+        }
+        Ok(tx)
+    }
+
+    async fn begin_on_pool(&self) -> Result<P::Tx, String> {
         let begun = begin_on(&self.pool, self.store.inner.isolation).await;
         match &begun {
             Ok(_) => self.capacity.record_connected(),
             Err(error) if may_be_busy_pool(error) => {}
             Err(error) => self.capacity.record_connect_failure(error),
         }
-        let mut tx = begun?;
-        // The handler may have failed on a stale statement without passing the client's error on.
-        if is_retry {
-            P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
-        }
-        Ok(tx)
+        begun
     }
 
     /// Sets the timeouts of `tx`, and repairs its connection if necessary. Returns `None` if it was closed instead.
@@ -232,20 +239,24 @@ impl<P: TxPool> Inbox<P> {
         Ok(None)
     }
 
-    fn limit_params(&self, limits: TimeLimits) -> [String; LIMIT_PARAMS] {
-        [
+    /// Returns the statements that check what must be checked now, and the parameters that they begin with.
+    fn first_statements(&self, limits: TimeLimits) -> (&FirstStatements, [String; LIMIT_PARAMS]) {
+        let stale_age = self.stale.min_age();
+        let params = [
             limits.idle.to_string(),
             limits.statement.to_string(),
             limits.lock.to_string(),
             limits.paused_idle.to_string(),
-            self.store.inner.connections.current_server.get().to_string(),
-            self.stale.min_age().map_or_else(|| "-1".to_owned(), |age| age.as_micros().to_string()),
-        ]
+            database_in(&self.store.inner.connections.current_server.get()).to_owned(),
+            stale_age.map(|age| age.as_micros().to_string()).unwrap_or_default(),
+        ];
+        (if stale_age.is_some() { &self.sql.first_if_stale } else { &self.sql.first }, params)
     }
 
     /// Sets the transaction's timeouts. Returns `false` if the connection is not usable.
     async fn set_limits(&self, tx: &mut P::Tx, limits: TimeLimits) -> Result<bool, String> {
-        let is_set = selects_row::<P>(tx, &SET_LIMITS, &self.limit_params(limits)).await;
+        let (first, params) = self.first_statements(limits);
+        let is_set = selects_row::<P>(tx, &first.set_limits, &params).await;
         if is_set.is_err() {
             // This statement can be stale too, as after a `DEALLOCATE ALL`. The first error is the one to report.
             let _ = P::clear_statement_cache(tx).await;
@@ -255,7 +266,7 @@ impl<P: TxPool> Inbox<P> {
 
     /// Returns the reason why the connection's server cannot accept the handler's writes, if there is one.
     async fn wrong_server(&self, tx: &mut P::Tx) -> Result<Option<&'static str>, String> {
-        if !selects_row::<P>(tx, IS_WRITABLE, &[]).await? {
+        if !selects_row::<P>(tx, &self.sql.is_writable, &[]).await? {
             return Ok(Some(READ_ONLY));
         }
         let server = self
@@ -265,7 +276,8 @@ impl<P: TxPool> Inbox<P> {
             .identify_server()
             .await
             .map_err(|failure| error_chain(&failure.error))?;
-        Ok((!selects_row::<P>(tx, &is_server(), &[server]).await?).then_some(OTHER_SERVER))
+        let (sql, params) = is_server(&server);
+        Ok((!selects_row::<P>(tx, &sql, &params).await?).then_some(OTHER_SERVER))
     }
 }
 
@@ -292,9 +304,9 @@ fn may_be_busy_pool(error: &str) -> bool {
     error.contains("timed out") || error.contains("timeout")
 }
 
-/// Returns a query that selects a row if the connection leads to the server `$1`.
-pub(super) fn is_server() -> String {
-    format!("SELECT 1 WHERE {IDENTITY} = $1")
+/// Returns a query and its parameters. It selects a row if the connection leads to the database that has `identity`.
+pub(super) fn is_server(identity: &str) -> (String, Vec<String>) {
+    (format!("SELECT 1 WHERE {DATABASE} = $1"), vec![database_in(identity).to_owned()])
 }
 
 async fn selects_row<P: TxPool>(tx: &mut P::Tx, sql: &str, params: &[String]) -> Result<bool, String> {

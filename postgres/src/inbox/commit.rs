@@ -22,14 +22,14 @@ use std::sync::atomic::Ordering;
 use einmal::StoreError;
 use einmal::claim::{SettleRequest, Transition};
 use einmal::store::queue::QueueChanges;
+use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt, TryStreamExt};
 use scopeguard::ScopeGuard;
-use tokio::task::coop::unconstrained;
 
 use super::errors::explain;
-use super::statements::settle_and_commit;
+use super::spares::Turn;
 use super::{ClientError, Inbox, TxPool};
+use crate::begin::next_in_lane;
 use crate::commit::{NOT_HELD, arguments, confirm_refusal};
 use crate::error::is_contended;
 use crate::handler_error::with_role_remedy;
@@ -50,21 +50,15 @@ pub(super) enum Joined<P: TxPool> {
 
 impl<P: TxPool> Inbox<P> {
     /// Sends `sql`, which is a check followed by `COMMIT AND CHAIN`, as one request.
-    pub(super) async fn check_and_commit(&self, tx: P::Tx, sql: &str) -> Joined<P> {
+    pub(super) async fn check_and_commit(&self, tx: P::Tx, sql: &str, turn: Option<Turn>) -> Joined<P> {
         let mut tx = self.hold(tx);
         let sent = match P::__private_execute_each(&mut tx, sql) {
-            Some(results) => Some(read_results(results).await),
+            Some(results) => Some((self.chain(turn), read_results(results).await)),
             None => None,
         };
-        let Some(sent) = sent else { return Joined::NotSent(ScopeGuard::into_inner(tx)) };
+        let Some((chain, sent)) = sent else { return Joined::NotSent(ScopeGuard::into_inner(tx)) };
         if sent.is_ok() {
-            // The chained transaction is empty, so nothing waits for its end. Dropping it would save this request,
-            // but would add a rollback for each message to `pg_stat_database`, on which operators alert.
-            // The first poll sends the request, even if the caller does not drive the runtime between messages.
-            let mut ending = P::commit(ScopeGuard::into_inner(tx));
-            if unconstrained(&mut ending).now_or_never().is_none() {
-                self.finish_in_background(ending);
-            }
+            self.pass_on(ScopeGuard::into_inner(tx), chain);
         }
         Joined::Sent(sent)
     }
@@ -86,12 +80,14 @@ impl<P: TxPool> Inbox<P> {
             &self.sql.settle_and_remove
         };
         let joined = if self.may_join_commit(requests) {
-            self.check_and_commit(tx, &settle_and_commit(settle, &params, requests.len())).await
+            self.check_and_commit(tx, &settle.and_commit(&params), turn(requests)).await
         } else {
             Joined::NotSent(tx)
         };
         let committed = match joined {
-            Joined::NotSent(tx) => return self.commit_after(tx, requests, settle, &params).await,
+            Joined::NotSent(tx) => {
+                return self.commit_after(tx, requests, &settle.with_params, &params).await;
+            }
             Joined::Sent(Ok(())) => Ok(true),
             Joined::Sent(Err(Failed::Check(error))) if is_not_held::<P>(&error) => Ok(false),
             Joined::Sent(Err(Failed::Check(error) | Failed::Commit(error))) => Err(error),
@@ -110,7 +106,7 @@ impl<P: TxPool> Inbox<P> {
             && !self.expects_handler_commits.load(Ordering::Relaxed)
     }
 
-    /// Runs `sql`, and commits if it selects a row for each of `requests`, or one row if there are none.
+    /// Runs the check `sql`, and commits unless that refuses `requests`.
     pub(super) async fn commit_after(
         &self,
         tx: P::Tx,
@@ -120,12 +116,13 @@ impl<P: TxPool> Inbox<P> {
     ) -> Result<bool, StoreError> {
         let mut tx = self.hold(tx);
         let committed = match P::execute(&mut tx, sql, params).await {
-            Ok(rows) if rows == requests.len().max(1) as u64 => {
-                self.commit_and_remove(ScopeGuard::into_inner(tx)).await.map(|()| true)
-            }
+            Ok(1) => self.commit_and_remove(ScopeGuard::into_inner(tx), turn(requests)).await.map(|()| true),
             checked => {
                 drop(tx);
-                checked.map(|_| false)
+                match checked {
+                    Err(error) if !is_not_held::<P>(&error) => Err(error),
+                    _ => Ok(false),
+                }
             }
         };
         self.conclude(requests, committed).await
@@ -151,6 +148,10 @@ impl<P: TxPool> Inbox<P> {
             Err(error) => Err(with_role_remedy(self.error(key, &error))),
         }
     }
+}
+
+fn turn(requests: &[SettleRequest]) -> Option<Turn> {
+    requests.first().map(|first| Turn { ending: first.claim.token, next: next_in_lane(requests) })
 }
 
 async fn read_results<E>(mut results: BoxStream<'_, Result<(), E>>) -> Result<(), Failed<E>> {

@@ -11,10 +11,11 @@ use einmal::StoreError;
 use einmal::store::queue::QueueChanges;
 use scopeguard::ScopeGuard;
 
+use super::begin::Attempt;
 use super::errors::explain;
+use super::spares::Turn;
 use super::statements::bytea_array;
 use super::{Inbox, TxPool};
-use crate::begin::TimeLimits;
 use crate::durability::preserve_commit_level;
 use crate::isolation::Isolation;
 use crate::queue::attach::AttachArguments;
@@ -60,11 +61,10 @@ impl<P: TxPool> Inbox<P> {
     pub(super) async fn begin_with_locked_claims(
         &self,
         claims: LockArguments<'_>,
-        limits: TimeLimits,
-        is_retry: bool,
+        attempt: Attempt,
     ) -> Result<Option<P::Tx>, StoreError> {
         let params = vec![bytea_array(&claims.keys), bytea_array(&claims.tokens)];
-        match self.begin_with_locks(|sql| &sql.lock_claims, params, limits, is_retry).await? {
+        match self.begin_with_locks(|sql| &sql.lock_claims, params, attempt).await? {
             Some((tx, lost_claims)) => Ok((lost_claims == 0).then_some(tx)),
             None => {
                 Err(StoreError::conflict("the claim or the connection changed while the transaction began"))
@@ -95,19 +95,20 @@ impl<P: TxPool> Inbox<P> {
     }
 
     /// Commits `tx`, and then runs its postponed removals.
-    pub(super) async fn commit_and_remove(&self, tx: P::Tx) -> Result<(), P::Error> {
+    pub(super) async fn commit_and_remove(&self, tx: P::Tx, turn: Option<Turn>) -> Result<(), P::Error> {
         let mut tx = self.hold(tx);
         if !self.postpones_removals.load(Ordering::Relaxed)
             || P::execute(&mut tx, HAS_REMOVALS, &[]).await? == 0
         {
-            return self.send_commit(ScopeGuard::into_inner(tx)).await;
+            return self.send_commit(ScopeGuard::into_inner(tx), turn).await;
         }
         // A chained transaction stays in the same session, also behind a pooler.
         P::execute(&mut tx, "COMMIT AND CHAIN", &[]).await?;
         let remove = async move {
             P::execute(&mut tx, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED", &[]).await?;
             P::execute(&mut tx, &preserve_commit_level(&self.store.inner.names.render(REMOVE)), &[]).await?;
-            self.send_commit(ScopeGuard::into_inner(tx)).await
+            // A chain would keep the lowered level, so no message may inherit it.
+            self.send_commit(ScopeGuard::into_inner(tx), None).await
         };
         if let Err(error) = remove.await {
             tracing::warn!(

@@ -84,6 +84,32 @@ pub trait TxPool: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether a chained transaction can serve another message. [`begin`](Self::begin) must then take the
+    /// session's default access mode.
+    #[doc(hidden)]
+    #[must_use]
+    fn __private_can_chain() -> bool {
+        false
+    }
+
+    /// Returns whether the pool has an idle connection, or may open one.
+    #[doc(hidden)]
+    fn __private_has_free_connection(&self) -> bool {
+        false
+    }
+
+    /// Acquires the only connection of a temporary copy of this pool `uses` times, and returns the text that `sql`
+    /// selects in each use. The connection starts with the setting `marker`.
+    #[doc(hidden)]
+    async fn __private_probe(
+        &self,
+        _marker: (&'static str, &'static str),
+        _sql: &'static str,
+        _uses: usize,
+    ) -> Result<Vec<String>, Self::Error> {
+        Ok(Vec::new())
+    }
+
     /// Cancels `call`, and closes its connection if the client allows that.
     #[doc(hidden)]
     fn __private_close<T>(_call: T) {}

@@ -5,15 +5,18 @@
 //! Invariant: A silent connection leaves the pool, whichever of Einmal's statements it has swallowed.
 //! Tested by `silent_connection_is_closed_at_every_stage`.
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use scopeguard::ScopeGuard;
+use tokio::task::coop::unconstrained;
 
+use super::spares::Turn;
 use super::{Inbox, TxPool};
 use crate::silence::spawn_cleanup;
 
 impl<P: TxPool> Inbox<P> {
     /// Finishes `call`, which owns a connection, unless that connection is silent.
-    pub(super) fn finish_in_background<T: Send + 'static>(&self, mut call: BoxFuture<'static, T>) {
+    fn finish_in_background<T: Send + 'static>(&self, mut call: BoxFuture<'static, T>) {
         let connections = self.store.inner.connections.clone();
         spawn_cleanup(async move {
             if !connections.responds(&mut call).await {
@@ -38,12 +41,31 @@ impl<P: TxPool> Inbox<P> {
         scopeguard::guard(tx, move |tx| self.abandon(tx))
     }
 
-    /// Commits `tx`. If this is cancelled, the commit continues, and only its record tells its outcome.
-    pub(super) async fn send_commit(&self, tx: P::Tx) -> Result<(), P::Error> {
-        let commit: BoxFuture<'static, _> = P::commit(tx);
-        let mut commit = scopeguard::guard(commit, |commit| self.finish_in_background(commit));
-        let committed = (&mut *commit).await;
-        drop(ScopeGuard::into_inner(commit));
-        committed
+    /// Ends the empty transaction that `COMMIT AND CHAIN` has left, without waiting. Dropping it would save this request,
+    /// but would add a rollback for each message to `pg_stat_database`, on which operators alert.
+    pub(super) fn end_empty(&self, tx: P::Tx) {
+        let mut ending = P::commit(tx);
+        // The first poll sends the request, even if the caller does not drive the runtime between messages.
+        if unconstrained(&mut ending).now_or_never().is_none() {
+            self.finish_in_background(ending);
+        }
+    }
+
+    /// Commits `tx`. With a `turn`, its connection may [pass to the next message](super::spares). If this is cancelled,
+    /// the commit continues, and only its record tells its outcome.
+    pub(super) async fn send_commit(&self, mut tx: P::Tx, turn: Option<Turn>) -> Result<(), P::Error> {
+        let Some(chain) = self.chain(turn) else { return self.finish_anyway(P::commit(tx)).await };
+        let commit = async move { P::execute(&mut tx, "COMMIT AND CHAIN", &[]).await.map(|_| tx) };
+        let tx = self.finish_anyway(Box::pin(commit)).await?;
+        self.pass_on(tx, Some(chain));
+        Ok(())
+    }
+
+    /// Awaits `call`, which continues in the background if this is cancelled.
+    async fn finish_anyway<T: Send + 'static>(&self, call: BoxFuture<'static, T>) -> T {
+        let mut call = scopeguard::guard(call, |call| self.finish_in_background(call));
+        let result = (&mut *call).await;
+        drop(ScopeGuard::into_inner(call));
+        result
     }
 }

@@ -22,12 +22,12 @@ use scopeguard::ScopeGuard;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
-use super::begin::{READ_ONLY, SelectStatement};
+use super::begin::{Attempt, READ_ONLY, SelectStatement};
 use super::commit::{Failed, Joined};
 use super::errors::explain;
+use super::spares::Turn;
 use super::statements::bytea_array;
 use super::{ClientError, Inbox, TxPool};
-use crate::begin::TimeLimits;
 use crate::error::is_contended;
 use crate::handler_error::with_role_remedy;
 use crate::settle::{bytea_array_literal, bytea_literal, text_array};
@@ -72,8 +72,8 @@ impl<P: TxPool> SingleWriteStore for Inbox<P> {
             [_] => |sql| &sql.insert_one,
             _ => |sql| &sql.insert_many,
         };
-        let limits = TimeLimits::new(claim, begin.time_limit);
-        let Some((tx, _)) = self.begin_with_locks(statement, params, limits, false).await? else {
+        let attempt = Attempt::new(claim, begin.time_limit);
+        let Some((tx, _)) = self.begin_with_locks(statement, params, attempt).await? else {
             return Ok(None);
         };
         self.mark(tx, None).await.map(Some)
@@ -144,9 +144,11 @@ impl<P: TxPool> Inbox<P> {
             P::execute(&mut tx, &self.sql.delete_unused, &[keys]).await.map_err(Refusal::from_check::<P>)?;
         }
         let tx = ScopeGuard::into_inner(tx);
+        let next = finish.next.and_then(|next| Some(next.keys.first()?.claim.token));
+        let turn = finish.completed.first().map(|first| Turn { ending: first.claim.token, next });
         let joined = if self.may_join_finish(finish) {
             let sql = self.sql.finish_and_commit(finish.completed.len());
-            self.check_and_commit(tx, &sql).await
+            self.check_and_commit(tx, &sql, turn).await
         } else {
             Joined::NotSent(tx)
         };
@@ -157,7 +159,7 @@ impl<P: TxPool> Inbox<P> {
             Joined::NotSent(tx) => {
                 let mut tx = self.hold(tx);
                 self.finish(&mut tx, finish).await?;
-                self.send_commit(ScopeGuard::into_inner(tx)).await
+                self.send_commit(ScopeGuard::into_inner(tx), turn).await
             }
         };
         let committed = committed.map_err(|error| explain::<P>(&error));

@@ -76,6 +76,31 @@ macro_rules! pool {
                 Some($sqlx::Executor::execute_many(&mut **tx, $trusted(sql)).map_ok(drop).boxed())
             }
 
+            fn __private_can_chain() -> bool {
+                true
+            }
+
+            fn __private_has_free_connection(&self) -> bool {
+                !self.is_closed() && (self.num_idle() > 0 || self.size() < self.options().get_max_connections())
+            }
+
+            async fn __private_probe(
+                &self,
+                marker: (&'static str, &'static str),
+                sql: &'static str,
+                uses: usize,
+            ) -> Result<Vec<String>, Self::Error> {
+                let server = (*self.connect_options()).clone().options([marker]);
+                let copy = self.options().clone().min_connections(0).max_connections(1).connect_lazy_with(server);
+                let mut selected = Vec::new();
+                for _ in 0..uses {
+                    let row = $sqlx::Executor::fetch_one(&copy, $trusted(sql)).await?;
+                    selected.push($sqlx::Row::try_get(&row, 0)?);
+                }
+                copy.close().await;
+                Ok(selected)
+            }
+
             fn __private_close<T>(call: T) {
                 crate::silence::drop_without_tasks(call);
             }

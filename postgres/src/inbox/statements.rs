@@ -4,57 +4,126 @@
 //! The first statement also sets the timeouts and checks the connection, which saves a round trip. It fails with
 //! [`NOT_OPEN`](crate::single_write::sql::NOT_OPEN) if the connection is not usable.
 
-use super::IS_OPEN;
-use super::begin::{LIMIT_PARAMS, SET_LIMITS};
+use super::{IS_OPEN, TxPool};
 use crate::commit::NOT_HELD_MESSAGE;
-use crate::durability::preserve_commit_level;
+use crate::durability::COMMIT_LEVEL;
+use crate::server::{DATABASE, timeout_millis};
 use crate::settle::bytea_array_literal;
 use crate::single_write::Statements;
+use crate::stale::has_older_statements;
 use crate::store::StoreInner;
 
-/// Selects one row per applied request, and none if the server was made read-only since the transaction began.
-const SETTLE: &str = "SELECT 1 FROM @@settle(
-    $1::text::bytea[], $2::text::bytea[], $3::text::int8[], $4::text::int8[], $5::text::int2[], $6::text::int8[],
-    $7::text::bytea[], $8::text::bool[], $9::text::int8[], $10::text::int8[], $11::text::int8[], $12::text::int4[]
-) s WHERE s.answer < 9 AND s.changed
-    AND current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))";
+/// The number of parameters of [`FirstStatements::set_limits`].
+pub(super) const LIMIT_PARAMS: usize = 6;
 
-/// An SQL condition that removes finished entries from their queues. The subquery runs at most once per statement.
-const REMOVE: &str = "(SELECT @@queue_attach('{}', '{}', '{}', '{}', '{}', '{}',
-    $13::text::text[], $14::text::int8[], $15::text::int8[], $16::text::int4[], '{t}'))";
+/// Applies the requests `$1` to `$12`, and then evaluates `@THEN`. It fails with [`NOT_HELD`](crate::commit::NOT_HELD)
+/// if one is not applied, or if the server was made read-only since the transaction began.
+///
+/// The functions overwrite the commit level, so they are called in the argument that follows it. The subqueries of
+/// [`preserve_commit_level`](crate::durability::preserve_commit_level) would double the time to plan the statement.
+const SETTLE: &str = "SELECT set_config('synchronous_commit', @LEVEL, CASE
+    WHEN current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))
+        AND true = ALL (
+            SELECT s.answer < 9 AND s.changed FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s
+        )
+    THEN @THEN ELSE concat(@MESSAGE)::boolean END) WHERE @OPEN";
 
+/// An SQL condition that removes finished entries from their queues.
+const REMOVE: &str = "@@queue_attach('{}', '{}', '{}', '{}', '{}', '{}', $13, $14, $15, $16, '{t}')";
+
+/// The types of the parameters of [`SETTLE`] and [`REMOVE`].
+const SETTLE_TYPES: [&str; 16] = [
+    "bytea[]", "bytea[]", "int8[]", "int8[]", "int2[]", "int8[]", "bytea[]", "bool[]", "int8[]", "int8[]",
+    "int8[]", "int4[]", "text[]", "int8[]", "int8[]", "int4[]",
+];
+
+/// The two forms of a [`SETTLE`] statement.
 #[derive(Debug)]
-pub(super) struct TextStatements {
+pub(super) struct Settle {
+    pub(super) with_params: String,
+    template: String,
+}
+
+impl Settle {
+    fn new(store: &StoreInner, then: &str) -> Self {
+        let parts =
+            [("@LEVEL", COMMIT_LEVEL), ("@THEN", then), ("@MESSAGE", NOT_HELD_MESSAGE), ("@OPEN", IS_OPEN)];
+        let template = parts.iter().fold(SETTLE.to_owned(), |sql, (name, part)| sql.replace(name, part));
+        let template = store.names.render(&template);
+        Self { with_params: bind(&template, 0, &SETTLE_TYPES), template }
+    }
+
+    /// Returns a request that runs the statement with its `params` as literals, and commits.
+    ///
+    /// The server shows only the start of a long query, so the comment lets
+    /// [`find_hanging_commit`](crate::silence::find_hanging_commit) recognize this one.
+    pub(super) fn and_commit(&self, params: &[String]) -> String {
+        let literals = Vec::from_iter(params.iter().map(|param| literal(param)));
+        format!("/* COMMIT */ {}; COMMIT AND CHAIN", fill(&self.template, &literals))
+    }
+}
+
+/// The statements that can be the first of a transaction.
+#[derive(Debug)]
+pub(super) struct FirstStatements {
+    /// Sets the transaction's timeouts, keeping the user's where they are stricter, as in
+    /// [`TimeLimits::within`](crate::begin::TimeLimits::within). It selects no row if the connection is not usable.
+    pub(super) set_limits: String,
     pub(super) insert_one: String,
     pub(super) insert_many: String,
     pub(super) lock_claims: String,
+}
+
+impl FirstStatements {
+    fn new(store: &StoreInner, is_usable: &str) -> Self {
+        let set_limits = set_limits(is_usable);
+        let is_set = format!(
+            "(SELECT set_config('einmal.lock_timeout', current_setting('lock_timeout'), true)
+            FROM ({set_limits} OFFSET 0) limits) IS NOT NULL"
+        );
+        let first = Statements::with_guard(&store.names, "@SET_LIMITS");
+        let with_limits =
+            |sql: &str, types: &[&str]| bind(sql, LIMIT_PARAMS, types).replace("@SET_LIMITS", &is_set);
+        let insert_types = |bytes| [bytes, bytes, bytes, "int8", "int8", "int8"];
+        let insert = |sql: &str, bytes| {
+            with_limits(&sql.replace("$7", "current_setting('einmal.lock_timeout')"), &insert_types(bytes))
+        };
+        Self {
+            set_limits,
+            insert_one: insert(&first.insert_one.replace("$3", "nullif($3, '')"), "bytea"),
+            insert_many: insert(&first.insert_many, "bytea[]"),
+            lock_claims: with_limits(&first.lock_claims, &["bytea[]"; 2]),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct TextStatements {
+    /// Selects a row if the transaction may write.
+    pub(super) is_writable: String,
+    /// These refuse a transaction that may not write, or that is in another database than `$5`.
+    pub(super) first: FirstStatements,
+    /// These also refuse a session with a statement that was prepared more than `$6` microseconds ago.
+    pub(super) first_if_stale: FirstStatements,
     /// Both forms take a maximum age in seconds as their last parameter, and select no row in an older transaction.
     pub(super) finish_one: String,
     pub(super) finish_many: String,
     /// The templates of [`Self::finish_and_commit`].
     joined_one: String,
     joined_many: String,
-    pub(super) settle: String,
-    pub(super) settle_and_remove: String,
+    pub(super) settle: Settle,
+    pub(super) settle_and_remove: Settle,
     pub(super) delete_unused: String,
 }
 
 impl TextStatements {
-    pub(super) fn new(store: &StoreInner) -> Self {
-        let first = Statements::with_guard(&store.names, "@SET_LIMITS");
-        let with_limits = |sql: &str, types: &[&str]| {
-            let set_limits = format!(
-                "(SELECT set_config('einmal.lock_timeout', current_setting('lock_timeout'), true)
-                FROM ({} OFFSET 0) limits) IS NOT NULL",
-                *SET_LIMITS
-            );
-            bind(sql, LIMIT_PARAMS, types).replace("@SET_LIMITS", &set_limits)
-        };
-        let insert_types = |bytes| [bytes, bytes, bytes, "int8", "int8", "int8"];
-        let insert = |sql: &str, bytes| {
-            with_limits(&sql.replace("$7", "current_setting('einmal.lock_timeout')"), &insert_types(bytes))
-        };
-        let one = first.insert_one.replace("$3", "nullif($3, '')");
+    pub(super) fn new<P: TxPool>(store: &StoreInner) -> Self {
+        let is_writable = is_writable::<P>();
+        let is_usable = format!("{is_writable} AND {DATABASE} = $5");
+        // Every parameter must be used, because some clients leave it to the server to find their types.
+        let first = FirstStatements::new(store, &format!("{is_usable} AND $6 = ''"));
+        let is_stale = has_older_statements("$6::text::int8");
+        let first_if_stale = FirstStatements::new(store, &format!("{is_usable} AND NOT {is_stale}"));
 
         let last = Statements::with_guard(&store.names, IS_OPEN);
         let finish = |sql: &str, types: &[&str]| {
@@ -65,13 +134,10 @@ impl TextStatements {
             )
         };
         let joined = |sql: &str| format!("{sql}; COMMIT AND CHAIN");
-        let settle_if = |condition: &str| {
-            preserve_commit_level(&store.names.render(&format!("{SETTLE} AND {condition}")))
-        };
         Self {
-            insert_one: insert(&one, "bytea"),
-            insert_many: insert(&first.insert_many, "bytea[]"),
-            lock_claims: with_limits(&first.lock_claims, &["bytea[]"; 2]),
+            is_writable: format!("SELECT 1 WHERE {is_writable}"),
+            first,
+            first_if_stale,
             finish_one: finish(&last.finish_one, &["float8"]),
             finish_many: finish(
                 &last.finish_many,
@@ -79,8 +145,8 @@ impl TextStatements {
             ),
             joined_one: joined(&last.finish_one),
             joined_many: joined(&last.finish_unchanged),
-            settle: settle_if(IS_OPEN),
-            settle_and_remove: settle_if(&format!("CASE WHEN {IS_OPEN} THEN {REMOVE} END")),
+            settle: Settle::new(store, "true"),
+            settle_and_remove: Settle::new(store, REMOVE),
             delete_unused: bind(&last.delete_unused, 0, &["bytea[]"]),
         }
     }
@@ -95,33 +161,58 @@ impl TextStatements {
     }
 }
 
-/// Returns a request that runs `settle` with its `params` as literals, fails unless that selects `count` rows, and commits.
+/// Returns an SQL condition that is true if a transaction of `P` may write.
 ///
-/// The server shows only the start of a long query, so the comment lets
-/// [`find_hanging_commit`](crate::silence::find_hanging_commit) recognize this one.
-pub(super) fn settle_and_commit(settle: &str, params: &[String], count: usize) -> String {
-    // From the back, because `$1` is a prefix of `$10`.
-    let settle = params.iter().enumerate().rfold(settle.to_owned(), |sql, (index, param)| {
-        sql.replace(&format!("${}", index + 1), &literal(param))
-    });
+/// A chained transaction stays writable when a switchover makes the default read-only, so the default must be checked
+/// too. Other pools may override the default on purpose.
+fn is_writable<P: TxPool>() -> &'static str {
+    if P::__private_can_chain() {
+        "current_setting('transaction_read_only') = 'off' AND current_setting('default_transaction_read_only') = 'off'"
+    } else {
+        "current_setting('transaction_read_only') = 'off'"
+    }
+}
+
+fn set_limits(is_usable: &str) -> String {
     format!(
-        "/* COMMIT */ SELECT CASE WHEN count(*) <> {count} THEN ({NOT_HELD_MESSAGE} || count(*))::boolean END
-        FROM ({settle}) applied; COMMIT AND CHAIN"
+        "SELECT set_config('idle_in_transaction_session_timeout', least(own.idle, $1::text::int8)::text, true),
+            set_config('statement_timeout', least(own.statement, $2::text::int8)::text, true),
+            CASE current_setting('lock_timeout') WHEN '0' THEN
+                set_config('lock_timeout', least(own.statement - own.statement / 10, $3::text::int8)::text, true) END,
+            set_config('einmal.paused_idle_timeout', $4, true), set_config('einmal.tx', 'open', true),
+            set_config('einmal.default_read_only', current_setting('default_transaction_read_only'), true)
+        FROM (SELECT {}, {} OFFSET 0) own (idle, statement)
+        WHERE {is_usable}",
+        timeout_millis("idle_in_transaction_session_timeout"),
+        timeout_millis("statement_timeout"),
     )
 }
 
-/// Quotes `text`. It also escapes `$`, so that no part of a queue's name is taken for a placeholder.
 fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''").replace('$', r"\x24"))
+    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
 }
 
 pub(super) fn bytea_array(items: &[impl AsRef<[u8]>]) -> String {
     bytea_array_literal(items.iter().map(Some))
 }
 
-/// Casts the parameters of `sql`, at most nine, from text to `types`, and adds `offset` to their numbers.
+/// Casts the parameters of `sql` from text to `types`, and adds `offset` to their numbers.
 fn bind(sql: &str, offset: usize, types: &[&str]) -> String {
-    (1..).zip(types).fold(sql.replace('$', "$?"), |sql, (number, name): (usize, _)| {
-        sql.replace(&format!("$?{number}"), &format!("${}::text::{name}", offset + number))
-    })
+    let casts = (offset + 1..).zip(types).map(|(number, name)| format!("${number}::text::{name}"));
+    fill(sql, &Vec::from_iter(casts))
+}
+
+/// Replaces the parameters of `sql` with `values`. It makes one pass, so no part of a value is taken for a parameter.
+fn fill(sql: &str, values: &[String]) -> String {
+    let mut parts = sql.split('$');
+    let mut filled = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let rest = part.trim_start_matches(|character: char| character.is_ascii_digit());
+        let number = part.strip_suffix(rest).and_then(|digits| digits.parse::<usize>().ok());
+        match number.and_then(|number| values.get(number.checked_sub(1)?)) {
+            Some(value) => filled.extend([value, rest]),
+            None => filled.extend(["$", part]),
+        }
+    }
+    filled
 }

@@ -3,7 +3,8 @@
 //! Existing rows are reached through upserts. An upsert always uses the index, whatever the table's size was when it was
 //! planned, and it takes no predicate lock, which would make unrelated `SERIALIZABLE` transactions conflict.
 //!
-//! Errors are raised with invalid casts, because plain SQL has no other way to do so.
+//! Errors are raised with invalid casts, because plain SQL has no other way to do so. `concat` keeps the planner from
+//! evaluating such a cast, and is quicker to parse than an operator.
 
 use tokio_postgres::error::SqlState;
 
@@ -12,7 +13,7 @@ use crate::durability::COMMIT_LEVEL;
 
 /// Raised by a statement that runs outside the transaction that Einmal began, where it would otherwise autocommit.
 pub(crate) const NOT_OPEN: SqlState = SqlState::INVALID_TEXT_REPRESENTATION;
-const RAISE_NOT_OPEN: &str = "('einmal: the transaction has ended: ' || pg_backend_pid()::text)::boolean";
+const RAISE_NOT_OPEN: &str = "concat('einmal: the transaction has ended')::boolean";
 
 /// Raised before the commit if the server has been made read-only, as the old primary is in a switchover.
 pub(crate) const NOT_PRIMARY: SqlState = SqlState::INVALID_DATETIME_FORMAT;
@@ -90,7 +91,7 @@ SELECT count(*), @PREPARE_COMMIT, (SELECT count(nextval('@@made')) FROM generate
 
 const PREPARE_COMMIT: &str = "set_config('synchronous_commit', @LEVEL,
     CASE current_setting('default_transaction_read_only') WHEN 'off' THEN @ASSERT_OPEN
-    ELSE ('einmal: the server is read-only: ' || pg_backend_pid()::text)::date IS NULL END)";
+    ELSE concat('einmal: the server is read-only')::date IS NULL END)";
 
 /// Locks the records of ordinary claims, given their sorted keys and their tokens. It writes a row only for a claim that
 /// is no longer held, and the transaction must then be rolled back.

@@ -53,6 +53,8 @@ mod server_failures;
 mod silence;
 mod single_write;
 mod slow_calls;
+#[cfg(any(feature = "sqlx-0_8", feature = "sqlx-0_9"))]
+mod spares;
 mod state_machine;
 mod statistics;
 mod steady_state;

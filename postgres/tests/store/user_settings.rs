@@ -178,3 +178,17 @@ async fn stronger_default_isolation_is_reported_at_start() {
         QueueStore::release(&store, HOLDER, &name(), None).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn large_job_is_compressed_with_lz4_unless_the_user_has_chosen_a_method() {
+    let Some(schema) = crate::common::Schema::create().await else { return };
+    let chosen = format!("{}?options=-c%20default_toast_compression%3Dpglz", schema.address());
+    for (config, method) in [(schema.config(), "lz4"), (schema.config_at(&chosen), "pglz")] {
+        let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();
+        let jobs = einmal::jobs::Jobs::builder(store, method).build().unwrap();
+        jobs.enqueue(einmal::jobs::Job::new("large", "a".repeat(100_000))).await.unwrap();
+        let sql =
+            format!("SELECT pg_column_compression(body) FROM @.queue_ready WHERE queue LIKE '%{method}'");
+        assert_eq!(schema.select_text(&sql).await, method);
+    }
+}
