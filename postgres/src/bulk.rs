@@ -16,6 +16,9 @@ use crate::record::{COLUMNS, Columns, encode_fingerprint, micros};
 use crate::single_key::{Headroom, acquired};
 use crate::store::{ASYNC_COMMIT, StoreInner};
 
+/// Up to this many keys, a wrong guess that all are new costs the function `claim` less than a round trip.
+const MAX_UNREAD: usize = 8;
+
 /// Reads the existing records, and whether each is unexpired and has no conflicting fingerprint. The `get_byte` test
 /// selects the fingerprint versions that may be comparable. `OFFSET` forces one index lookup per key.
 const READ: &str = "SELECT i.place,
@@ -82,7 +85,8 @@ impl BulkClaims {
         Self { read: names.render(&read), insert: names.render(&insert) }
     }
 
-    /// Looks up the records of `items`. A single item is left to the single-key path.
+    /// Looks up the records of `items`. A single item is left to the single-key path. Like that item, a few unordered
+    /// ones are taken to be new unless the previous call had a duplicate, which saves concurrent requests a round trip.
     pub(crate) async fn read(
         &self,
         store: &StoreInner,
@@ -92,6 +96,11 @@ impl BulkClaims {
             return Ok(vec![Lookup::Other]);
         }
         let mut lookups = vec![Lookup::Absent; items.len()];
+        let is_small = items.len() <= MAX_UNREAD && items.iter().all(|item| item.group.is_none());
+        let guess = store.single_key.as_ref().filter(|_| is_small);
+        if guess.is_some_and(|guess| !guess.expects_duplicate()) {
+            return Ok(lookups);
+        }
         let (keys, fingerprints) = keys_and_fingerprints(items);
         for row in store
             .connections
@@ -106,10 +115,13 @@ impl BulkClaims {
                     .map_or(Lookup::Other, Lookup::Outcome);
             }
         }
+        if let Some(guess) = guess.filter(|_| lookups.iter().all(|found| matches!(found, Lookup::Absent))) {
+            guess.expect_new();
+        }
         Ok(lookups)
     }
 
-    /// Claims keys that were absent. Returns `None` if the SQL function `claim` must decide. It recognizes any keys
+    /// Claims keys that are taken to be absent. Returns `None` if the SQL function `claim` must decide. It recognizes any keys
     /// that were already inserted here by their claim tokens.
     pub(crate) async fn insert(
         &self,

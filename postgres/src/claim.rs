@@ -142,8 +142,8 @@ async fn claim(
         rows = store.connections.query(&store.sql.claim, &params).await?;
     }
     let responses: Vec<_> = items.iter().zip(&rows).map(|(item, row)| response(store, item, row)).collect();
-    if let (Some(single_key), [Ok(response)]) = (single_key, responses.as_slice()) {
-        single_key.observe(response);
+    if let Some(single_key) = &store.single_key {
+        responses.iter().flatten().for_each(|response| single_key.observe(response));
     }
     Ok(responses)
 }

@@ -196,7 +196,7 @@ impl SingleKey {
     ) -> Result<Option<ClaimAnswer>, CallError> {
         let key = item.key.encode();
         let fingerprint = item.fingerprint.as_ref().and_then(encode_fingerprint);
-        if self.expects_duplicate.load(Ordering::Relaxed) {
+        if self.expects_duplicate() {
             let rows = store
                 .connections
                 .query(&self.read_outcome, &[(&key, Type::BYTEA), (&fingerprint, Type::BYTEA)])
@@ -204,7 +204,7 @@ impl SingleKey {
             if let Some(row) = rows.first() {
                 return Ok(Columns::read(row, 0).and_then(|columns| columns.final_response()));
             }
-            self.expects_duplicate.store(false, Ordering::Relaxed);
+            self.expect_new();
         }
         let Some(Headroom { until, by_scope }) = self.headroom(store).await? else { return Ok(None) };
         let rules = &item.rules;
@@ -239,6 +239,14 @@ impl SingleKey {
             }
             Err(failure) => Err(failure),
         }
+    }
+
+    pub(crate) fn expects_duplicate(&self) -> bool {
+        self.expects_duplicate.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn expect_new(&self) {
+        self.expects_duplicate.store(false, Ordering::Relaxed);
     }
 
     /// Records a response of the function `claim`, to predict whether the next key is a duplicate.

@@ -3,10 +3,11 @@
 use async_trait::async_trait;
 use einmal::claim::{ClaimAnswer, ClaimRequest, Phase};
 use einmal::worker::Lanes;
-use einmal::{Context, DedupStore, Failure, Idempotent, Reply, TxHandler};
+use einmal::{Context, DedupStore, DedupStoreExt, Failure, Idempotent, Reply, TxHandler};
 use einmal_postgres::{PostgresStore, PostgresTx};
 
 use crate::common::ledger::{Ledger, run_worker, settings};
+use crate::common::proxy::recording;
 use crate::common::{Schema, request};
 
 #[tokio::test]
@@ -94,4 +95,24 @@ async fn ordered_batch_holds_no_claim_after_a_key_that_another_worker_claimed_fi
         assert_eq!(matches!(responses[2], Ok(ClaimAnswer::Acquired(_))), group.is_none());
         assert_eq!(store.stats().await.unwrap().keys, keys);
     }
+}
+
+#[tokio::test]
+async fn few_keys_are_read_before_their_insert_only_after_a_duplicate() {
+    let Some(schema) = Schema::create().await else { return };
+    let (proxy, sent) = recording(schema.address()).await;
+    let store = PostgresStore::connect(schema.config_at(&proxy.address).build().unwrap()).await.unwrap();
+    // Each statement has the keys among its parameters.
+    let statements_with = |id: &str| String::from_utf8_lossy(&sent.lock().unwrap()).matches(id).count();
+    let claim = async |ids: [&str; 2]| {
+        let mut responses = store.claim_many(ids.map(request).into()).await.into_iter().map(Result::unwrap);
+        let Some(ClaimAnswer::Acquired(new)) = responses.next() else { panic!("{ids:?}") };
+        store.complete(&new, None).await.unwrap();
+        matches!(responses.next(), Some(ClaimAnswer::Completed(_)))
+    };
+    assert!(!claim(["key-1", "key-a"]).await);
+    assert!(claim(["key-2", "key-1"]).await);
+    assert!(!claim(["key-3", "key-b"]).await);
+    assert!(!claim(["key-4", "key-c"]).await);
+    assert_eq!(["key-a", "key-b", "key-c"].map(statements_with), [1, 2, 1]);
 }
