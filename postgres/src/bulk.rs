@@ -86,7 +86,7 @@ impl BulkClaims {
     }
 
     /// Looks up the records of `items`. A single item is left to the single-key path. Like that item, a few unordered
-    /// ones are taken to be new unless the previous call had a duplicate, which saves concurrent requests a round trip.
+    /// ones are taken to be new until such a call has met a duplicate, which saves concurrent requests a round trip.
     pub(crate) async fn read(
         &self,
         store: &StoreInner,

@@ -28,9 +28,10 @@ pub(crate) fn timeout_millis(setting: &str) -> String {
 }
 
 /// Selects `lz4` for this session if the server has it, and nobody has chosen a method. With the default, `pglz`,
-/// storing a large message takes twice as long.
+/// storing a large message takes much longer. A pooler, whose sessions are shared, ignores the option `einmal.store`.
 const PREFER_LZ4: &str = "SELECT set_config(name, 'lz4', false) FROM pg_settings
-    WHERE name = 'default_toast_compression' AND source = 'default' AND 'lz4' = ANY (enumvals)";
+    WHERE name = 'default_toast_compression' AND source = 'default' AND 'lz4' = ANY (enumvals)
+        AND current_setting('einmal.store', true) = 'on'";
 
 /// Speeds up large messages on a direct connection of the store's pool. A server may refuse that.
 pub(crate) async fn prefer_lz4(client: &Client) {

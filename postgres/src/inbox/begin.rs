@@ -3,6 +3,7 @@
 //! The pool knows nothing of switchovers or schema changes, and would keep handing out the same unusable connection.
 //! So the statement that sets the timeouts also checks the connection, and an unusable one is replaced.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,6 +137,10 @@ impl<P: TxPool> Inbox<P> {
         let connections = self.store.inner.connections.clone();
         let pool = Arc::clone(&self.pool);
         let timeout = connections.timeout;
+        let begin = async move {
+            let begun = AssertUnwindSafe(begin).catch_unwind().await;
+            begun.unwrap_or_else(|_| Err("the pool or one of its hooks panicked".to_owned()))
+        };
         let mut begin = Box::pin(maybe_done(begin));
         let call = Box::pin(async move {
             if connections.responds_in_time(&mut begin).await {

@@ -7,11 +7,11 @@
 //!
 //! Invariants:
 //!
-//! - A handler's `now()` is never from before its turn.
+//! - The `now()` of a handler, which always has a slot, is never from before its turn.
 //!   Tested by `message_that_was_not_waiting_for_the_commit_gets_a_newer_transaction`.
 //! - A chained transaction does not write to a server that was made read-only.
 //!   Tested by `jobs_under_load_commit_nothing_on_a_fenced_primary`.
-//! - The application never waits for a connection that is being passed on.
+//! - No connection is kept while the pool has none for the application.
 //!   Tested by `last_free_connection_returns_to_the_pool`.
 
 use std::any::Any;

@@ -89,6 +89,8 @@ async fn pooler_that_ignores_options_is_detected_and_nothing_is_pipelined_past_a
     let store = PostgresStore::connect(config).await.unwrap();
     let prepared = connect(&pooler.address).await.query_typed("TABLE pg_prepared_statements", &[]).await;
     assert_eq!(prepared.unwrap().len(), 0);
+    let changed = "SELECT FROM pg_settings WHERE source = 'session' AND name = 'default_toast_compression'";
+    assert_eq!(connect(&pooler.address).await.query_typed(changed, &[]).await.unwrap().len(), 0);
     for mode in MODES {
         for style in [Style::Single, Style::Shared, Style::Batch] {
             ledger.clear().await;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::__private::tx_capacity::TxSlot;
-use einmal::claim::Claim;
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, SettleRequest, Transition};
 use einmal::jobs::{Job, Jobs};
 use einmal::worker::Lanes;
-use einmal::{Context, DedupStore, Failure, Idempotent, Reply, TransactionalStore, TxHandler};
+use einmal::{Context, DedupStore, DedupStoreExt, Failure, Idempotent, Reply, TransactionalStore, TxHandler};
 use einmal_postgres::{Inbox, Isolation, PostgresConfig, PostgresStore, TxPool};
 use einmal_services::wait::{until, until_async, until_yielding};
 use einmal_test_support::logs::Logs;
@@ -21,14 +21,17 @@ use crate::common::imitations::refusing;
 use crate::common::ledger::{MODES, Sql, run_worker, settings};
 use crate::common::pooler::Pooler;
 use crate::common::proxy::holding;
-use crate::common::{Schema, WAIT_TIMEOUT, claim, connect, dedicated, until_row};
+use crate::common::{Schema, WAIT_TIMEOUT, claim, connect, dedicated, request, until_row};
 use crate::jobs::run_until_empty;
 
 /// Each handler notes what it sees. At the commit, a trigger notes the time, and runs the row's `at_commit`.
 const TABLES: &str = "CREATE TABLE @.seen (
         id text, at_commit text DEFAULT 'SELECT', began timestamptz DEFAULT now(),
         tx int8 DEFAULT txid_current(), level text DEFAULT current_setting('transaction_isolation'),
-        timeout text DEFAULT current_setting('statement_timeout'),
+        timeouts text[] DEFAULT ARRAY[
+            current_setting('statement_timeout'), current_setting('lock_timeout'),
+            current_setting('idle_in_transaction_session_timeout')
+        ],
         read_only text DEFAULT current_setting('default_transaction_read_only'), backend int DEFAULT pg_backend_pid()
     );
     CREATE TABLE @.commits (id text, at timestamptz DEFAULT clock_timestamp());
@@ -39,6 +42,8 @@ const TABLES: &str = "CREATE TABLE @.seen (
     END $$;
     CREATE CONSTRAINT TRIGGER note_commit AFTER INSERT ON @.seen INITIALLY DEFERRED
         FOR EACH ROW EXECUTE FUNCTION @.note_commit()";
+/// The hook `before_acquire` panics when its count has this value.
+const PANICS: usize = usize::MAX;
 const MESSAGES: usize = 200;
 /// A pool of this size has one slot, and a connection for the application.
 const ONE_SLOT: u32 = 2;
@@ -76,7 +81,7 @@ macro_rules! with_sqlx {
                             Box::pin(async move { connection.execute("SET search_path = public").await.map(drop) })
                         })
                         .before_acquire(move |connection, _| {
-                            acquired.fetch_add(1, Ordering::Relaxed);
+                            assert_ne!(acquired.fetch_add(1, Ordering::Relaxed), super::PANICS);
                             Box::pin(async move {
                                 if hook == Hook::ResetBeforeAcquire {
                                     connection.execute("RESET ROLE").await?;
@@ -120,6 +125,9 @@ macro_rules! with_sqlx {
                 consecutive_serializable_transactions_keep_their_level,
                 connection_returns_after_a_failed_commit,
                 connection_returns_within_a_second,
+                connection_returns_if_no_message_waits,
+                only_the_next_message_of_the_lane_inherits_its_transaction,
+                panic_in_a_hook_is_an_outage,
                 spare_returns_if_nobody_takes_it_or_the_store_closes,
                 no_connection_is_kept_once_a_handler_has_committed,
                 cancelled_commit_finishes_and_returns_its_connection,
@@ -286,8 +294,14 @@ impl<P: Pool> Rig<P> {
     /// Runs two messages, and returns how the second got its transaction.
     async fn second_of_two(&self, arrival: Arrival, result: Option<&'static str>, at_commit: &str) -> Source {
         let first = self.start(at_commit).await;
-        let first_id = first.claim.key.id().as_str().to_owned();
+        let first_claim = first.claim.clone();
         let (second, is_from_pool) = self.pass(first, arrival, result).await;
+        self.source_of(second, &first_claim, is_from_pool).await
+    }
+
+    /// Commits `second`, and returns how it got its transaction after the commit of `first`.
+    async fn source_of(&self, second: Running<P>, first: &Claim, is_from_pool: bool) -> Source {
+        let first_id = first.key.id().as_str();
         let second_id = second.claim.key.id().as_str().to_owned();
         assert!(self.commit(second, None).await);
         self.until_idle().await;
@@ -322,6 +336,27 @@ impl<P: Pool> Rig<P> {
         assert!(self.commit(first, None).await);
     }
 
+    /// Waits for an idle pool while the clock stands still, so that no spare expires.
+    async fn until_idle_without_expiry(&self) {
+        tokio::time::pause();
+        until_yielding("an idle pool", WAIT_TIMEOUT, async || self.pool.is_idle()).await;
+    }
+
+    /// Runs a message whose commit starts the next of its lane, and begins that one or a stranger.
+    async fn after_lane_commit(&self, is_next_in_lane: bool) -> Source {
+        let next = ClaimRequest { started: false, ..request(&new_id()) };
+        let ClaimAnswer::Acquired(next) = self.inbox.claim(next).await.unwrap() else { panic!() };
+        let second = if is_next_in_lane { next.clone() } else { claim(&self.inbox, &new_id()).await };
+        let Running { claim: first, tx, slot } = self.start("SELECT").await;
+        let before = self.acquired();
+        let requests = [(first.clone(), Transition::Complete { result: None }), (next, Transition::Started)];
+        let requests = requests.map(|(claim, verb)| SettleRequest { claim, verb, group: None });
+        assert!(self.inbox.commit_many(tx, requests.into()).await.unwrap());
+        drop(slot);
+        let second = self.begin(second, self.slot().await, "SELECT").await;
+        self.source_of(second, &first, self.acquired() > before).await
+    }
+
     async fn until_idle(&self) {
         until("an idle pool", WAIT_TIMEOUT, || self.pool.is_idle()).await;
     }
@@ -340,7 +375,8 @@ async fn busy_worker_reuses_connections_and_each_message_has_its_own_transaction
             assert!(acquired < MESSAGES / 2, "{mode:?} {lanes:?}: {acquired}");
         }
     }
-    let sql = "SELECT concat(count(*), ' ', count(DISTINCT tx), ' ', bool_and(timeout <> '0')) FROM @.seen";
+    let sql =
+        "SELECT concat(count(*), ' ', count(DISTINCT tx), ' ', bool_and('0' <> ALL (timeouts))) FROM @.seen";
     assert_eq!(rig.schema.select_text(sql).await, format!("{0} {0} t", 4 * MESSAGES));
     rig.until_idle().await;
 }
@@ -419,7 +455,8 @@ async fn jobs_under_load_commit_nothing_on_a_fenced_primary<P: Pool>() {
     old.batch_execute(&TABLES.replace('@', "public")).await.unwrap();
     let store = PostgresStore::migrate_and_connect(PostgresConfig::new(&address).unwrap()).await.unwrap();
     let pool = P::open(&address, ONE_SLOT, Hook::WithoutSql, Arc::default()).await;
-    let (inbox, _) = probed(store, pool).await;
+    let (inbox, settings_line) = probed(store, pool).await;
+    assert!(settings_line.contains("reuses_connections=true"), "{settings_line}");
     let jobs = Jobs::builder(inbox.clone(), "jobs").build().unwrap();
     let ids = (0..60).map(|number| if number == 10 { "reload".to_owned() } else { new_id() });
     jobs.enqueue_all(ids.map(|id| Job::new(id, ""))).await.unwrap();
@@ -480,10 +517,36 @@ async fn spare_returns_if_nobody_takes_it_or_the_store_closes<P: Pool>() {
     rig.until_idle().await;
 
     rig.leave_spare().await;
-    // No spare expires while the clock stands still.
-    tokio::time::pause();
     rig.inbox.close_store().await.unwrap();
-    until_yielding("an idle pool", WAIT_TIMEOUT, async || rig.pool.is_idle()).await;
+    rig.until_idle_without_expiry().await;
+}
+
+async fn connection_returns_if_no_message_waits<P: Pool>() {
+    let Some(rig) = Rig::<P>::create(ONE_SLOT).await else { return };
+    assert!(rig.commit(rig.start("SELECT").await, None).await);
+    rig.until_idle_without_expiry().await;
+}
+
+/// The stranger takes the spare's connection instead of another, so a spare counts against the handlers' limit.
+async fn only_the_next_message_of_the_lane_inherits_its_transaction<P: Pool>() {
+    let Some(rig) = Rig::<P>::create(ONE_SLOT).await else { return };
+    let inherits = async || rig.after_lane_commit(true).await == Source::Inherited;
+    until_async("an inherited transaction", WAIT_TIMEOUT, inherits).await;
+    let is_kept = async || {
+        let source = rig.after_lane_commit(false).await;
+        assert_ne!(source, Source::Inherited);
+        source == Source::NewOnSameConnection
+    };
+    until_async("a connection that is kept", WAIT_TIMEOUT, is_kept).await;
+}
+
+async fn panic_in_a_hook_is_an_outage<P: Pool>() {
+    let Some(rig) = Rig::<P>::create(ONE_SLOT).await else { return };
+    let held = claim(&rig.inbox, "a").await;
+    rig.until_idle().await;
+    rig.acquired.store(PANICS, Ordering::Relaxed);
+    let Err(error) = rig.inbox.begin(&held).await else { panic!("the hook did not run") };
+    assert!(error.is_retryable() && error.to_string().contains("panicked"), "{error}");
 }
 
 /// sqlx panics if it has to drop a connection outside of a runtime.
