@@ -31,6 +31,7 @@ mod signals;
 mod store_watch;
 #[cfg(feature = "opentelemetry")]
 mod traces;
+mod volume;
 #[cfg(feature = "webhook")]
 mod webhook;
 pub(crate) mod wiring;
@@ -82,9 +83,10 @@ use crate::source::Source;
 ///
 /// # Changes that need a confirmation
 /// The service refuses to start where it would run old messages again, as with a renamed group, a new ID rule or an empty
-/// store, or deliver them to another service's receivers. The error says how to repair that, and prints a value for the
-/// variable `EINMAL_ACCEPT`, which confirms a deliberate change. If a running consumer finds such a hazard, only that
-/// consumer stops, and the service is no longer ready.
+/// store, or deliver them to another service's receivers. On Kubernetes, it also refuses an embedded store without a
+/// persistent volume. The error says how to repair that, and prints a value for the variable `EINMAL_ACCEPT`, which
+/// confirms a deliberate change. If a running consumer finds such a hazard, only that consumer stops, and it reports the
+/// health issue `stopped`.
 ///
 /// # Graceful shutdown
 /// A shutdown starts on SIGTERM or Ctrl-C, when a part fails, or when the store fails permanently. All steps share one
@@ -183,7 +185,7 @@ impl<S: DedupStore + Clone> Service<S> {
     pub fn health(self, name: impl Into<String>, health: HealthCell) -> Self {
         let name = name.into();
         self.add(move |wiring| {
-            wiring.health.push((name, health));
+            wiring.add_health(name, health);
             Ok(())
         })
     }

@@ -237,7 +237,9 @@ pub mod __private {
     pub use crate::worker::input::backups::{BackupId, Backups};
     pub use crate::worker::reader_lease::{Reader, ReaderLease};
     pub use crate::worker::reports::deployment::Deployment;
-    pub use crate::worker::start_check::{LogSource, LogStart, check_webhook};
+    pub use crate::worker::start_check::{
+        LogSource, LogStart, check_volume, check_webhook, volatile_directory,
+    };
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
 
     pub mod address {

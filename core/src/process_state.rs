@@ -89,11 +89,10 @@ struct State {
 }
 
 /// The disk of an embedded store.
-#[derive(Clone, Copy)]
 pub(crate) struct DiskInfo {
     pub(crate) max_bytes: u64,
-    /// Whether its files are lost with the container or in a reboot.
-    pub(crate) is_volatile: bool,
+    /// The store's canonical path, if its files are lost with the container or in a reboot.
+    pub(crate) volatile_directory: Option<std::path::PathBuf>,
 }
 
 impl LocalState {
@@ -154,8 +153,8 @@ impl LocalState {
         self
     }
 
-    pub(crate) fn disk(&self) -> Option<DiskInfo> {
-        self.0.disk.get().copied()
+    pub(crate) fn disk(&self) -> Option<&DiskInfo> {
+        self.0.disk.get()
     }
 
     pub(crate) fn set_dead_letter_filter(&self, filter: step_sweep::DeadLetterFilter) {

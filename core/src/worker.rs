@@ -169,7 +169,6 @@ struct Shared {
     batch: Option<BatchLimits>,
     /// Limits the warning about batches that can't fill.
     small_batch_warning: Once,
-    unshared_store_warning: Once,
     start_check: StartCheck,
     /// The total number of slots.
     handlers: usize,
@@ -295,7 +294,6 @@ impl Worker {
         let shared = Shared {
             batch,
             small_batch_warning: Once::new(),
-            unshared_store_warning: Once::new(),
             start_check: StartCheck::default(),
             order_rule: order_rule.clone(),
             blocked_partitions: (order_rule.is_partition_by_default() && batch.is_none())

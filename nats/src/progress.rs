@@ -39,6 +39,10 @@ impl Log for NatsLog {
         subjects.iter().any(|filter| crate::subject::covers(filter, &subject))
     }
 
+    fn filters_overlap(&self, left: &str, right: &str) -> bool {
+        crate::subject::overlap(left, right)
+    }
+
     fn describe_reset(&self, positions: &[Position]) -> String {
         let NatsConfig { stream, consumer, .. } = &self.0;
         let start = positions.iter().filter_map(Position::offset).max().unwrap_or_default();

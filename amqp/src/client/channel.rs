@@ -161,6 +161,9 @@ impl ConsumerState {
         self.check_delays().await?;
         if self.origin.get().is_none() {
             let origin = super::origin::origin(&self.broker, &self.config).await;
+            if !Box::pin(self.deployment.admits_queue(self.config.queue(), &origin)).await {
+                return Err(ChannelEnd::Shutdown);
+            }
             let _ = self.origin.set(origin);
         }
         // Ask again on each connection, because the permissions or the broker may have changed.

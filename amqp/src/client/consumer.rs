@@ -183,7 +183,7 @@ impl AmqpConsumer {
             health: health.clone(),
         };
         let state = ConsumerState {
-            deployment: worker.as_deref().map(Deployment::new).unwrap_or_default(),
+            deployment: worker.as_deref().map(Deployment::for_queue).unwrap_or_default(),
             last_transient: Mutex::default(),
             has_returned_near_limit: AtomicBool::new(false),
             caught_up: Notify::new(),

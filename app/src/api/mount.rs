@@ -76,7 +76,7 @@ impl Api {
                 (router.route_layer(layer.clone()), layer)
             }
         };
-        wiring.health.push(("the API".to_owned(), layer.health().clone()));
+        wiring.add_health("the API", layer.health().clone());
         let requests = TaskTracker::new();
         let routes = match wiring.hands_out_routes {
             true => routes.route_layer(from_fn_with_state(requests.clone(), track)),

@@ -97,7 +97,8 @@ impl fmt::Debug for ServiceHandle {
 
 impl ServiceHandle {
     /// Returns the combined health of all parts, for your own probes. The service is not ready once its shutdown has
-    /// begun, and not live after a failure.
+    /// begun, and not live after a failure. Once each consumer has been ready, an outage of a broker or destination
+    /// leaves the service ready, and appears only in the reasons.
     #[must_use]
     pub fn health(&self) -> Health {
         self.probes.read()

@@ -1,5 +1,6 @@
 //! Serves the user's axum routers as parts of a service, and drains them at shutdown.
 
+use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -87,6 +88,9 @@ impl<S: DedupStore + Clone> Service<S> {
     /// After the [shutdown delay](Self::shutdown_delay), the server stops accepting connections, and requests in
     /// flight get the same drain period as handlers. Call this once for each address. APIs and webhook receivers are
     /// mounted on the first, unless you call [`start`](Self::start).
+    ///
+    /// If the server has a webhook in `accept` mode whose sender never retries, or that has tenants, its port stays open
+    /// for that webhook until the store closes, unless the store is in memory. Its other routes then respond with 503.
     pub fn serve(mut self, address: impl Into<Listen>, router: Router) -> Self {
         self.plan.servers.push((address.into(), router));
         self
@@ -134,13 +138,13 @@ pub(super) fn add_servers(servers: Vec<(Listen, Router)>, wiring: &mut Wiring) -
     for (listen, router) in servers {
         let (router, drains) = take_mounts(router, wiring);
         let (listener, address) = listen.bind("serve")?;
-        let router = router.layer(map_response_with_state(wiring.stop.clone(), close_if_stopping));
+        let listener = add_last_server(listener, address, wiring)?;
         let stop = wiring.stop_serving.clone();
+        let server = serve_until(listener, router, wiring.stop.clone(), stop.clone());
         let drain = wiring.drain;
         wiring.add_part(format!("the HTTP server on {address}"), async move {
             tracing::info!("serving http://{address}");
-            let server = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
-            let mut server = std::pin::pin!(server.with_graceful_shutdown(stop.clone().cancelled_owned()).into_future());
+            let mut server = std::pin::pin!(server);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
@@ -157,6 +161,39 @@ pub(super) fn add_servers(servers: Vec<(Listen, Router)>, wiring: &mut Wiring) -
         });
     }
     Ok(())
+}
+
+/// Lets a second server take over the socket when the first begins its drain, if some routes must outlast that drain.
+/// The port never closes in between. Returns the listener of the first server.
+fn add_last_server(
+    listener: TcpListener,
+    address: SocketAddr,
+    wiring: &mut Wiring,
+) -> io::Result<TcpListener> {
+    let Some(routes) = wiring.last_routes.take() else { return Ok(listener) };
+    let listener = listener.into_std()?;
+    let same_socket = TcpListener::from_std(listener.try_clone()?)?;
+    let server = serve_until(same_socket, routes, wiring.stop.clone(), wiring.stop_last.clone());
+    let first_has_stopped = wiring.stop_serving.clone().cancelled_owned();
+    let run = async move {
+        first_has_stopped.await;
+        tracing::info!("still storing the webhooks that are never resent, until the store closes");
+        Ok(server.await?)
+    };
+    wiring.last_parts.push((format!("the HTTP server on {address}"), Box::pin(run)));
+    TcpListener::from_std(listener)
+}
+
+/// Serves until `stop`, and then waits for the requests in flight. `stopping` marks the start of the shutdown.
+async fn serve_until(
+    listener: TcpListener,
+    router: Router,
+    stopping: CancellationToken,
+    stop: CancellationToken,
+) -> io::Result<()> {
+    let router = router.layer(map_response_with_state(stopping, close_if_stopping));
+    let server = axum::serve(listener, router.into_make_service_with_connect_info::<SocketAddr>());
+    server.with_graceful_shutdown(stop.cancelled_owned()).await
 }
 
 /// Makes clients reconnect to another replica during the shutdown delay. Otherwise a request on a kept-alive connection

@@ -32,6 +32,9 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Both probes list every health issue in a JSON body. A paused consumer and an open circuit breaker are listed,
     /// but fail neither probe: they would take all replicas out of their load balancer at the same time.
     ///
+    /// If the service calls [`serve`](Self::serve) or [`start`](Self::start), `/ready` says whether it can take requests.
+    /// Once each consumer has been ready, the issues of brokers and destinations are listed, but no longer fail it.
+    ///
     /// This installs the global metrics recorder. If the program has installed its own for `metrics` 0.24, `/metrics`
     /// responds with 404. A recorder for another version stays, and gets none of Einmal's metrics unless an earlier
     /// service forwards them.

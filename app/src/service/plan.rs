@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::environment::Variables;
 use super::handle::ServiceHandle;
-use super::health::Probes;
+use super::health::{PartHealth, Probes, Role};
 #[cfg(feature = "http")]
 use super::http;
 #[cfg(feature = "ops")]
 use super::ops;
 use super::runner::{self, Deadline, Parts, Running};
 use super::wiring::{BuildPart, TraceHooks, Wiring};
-use super::{logs, publisher, signals, store_watch};
+use super::{logs, publisher, signals, store_watch, volume};
 
 /// Two clones of the user's store, because `close_store` does nothing on an `Arc` that has other owners.
 pub(super) struct ErasedStore {
@@ -172,6 +172,7 @@ impl Plan {
         let mut wiring = Wiring::new(store, variables, outbox, deadline.drain(), self.traces);
         confirm(&wiring.local, confirmations);
         wiring.clock = self.clock;
+        volume::add_check(&mut wiring);
         #[cfg(any(feature = "api", feature = "webhook"))]
         {
             wiring.hands_out_routes = owner == Owner::Application;
@@ -193,11 +194,11 @@ impl Plan {
             let problem = "has nothing to run: call `consume`, `destination`, `serve` or `task`";
             return Err(InvalidSetting::new("service", problem).into());
         }
-        wiring.health.push(("the service".to_owned(), self.health.clone()));
+        wiring.add_health("the service", self.health.clone());
         let store_watch =
             wiring.store.local_state().map(|state| store_watch::part(state.clone(), self.health));
         let handle = ServiceHandle {
-            probes: Arc::new(Probes::new(&wiring)),
+            probes: Arc::new(Probes::new(&mut wiring, serves_http || owner == Owner::Application)),
             #[cfg(any(feature = "api", feature = "webhook"))]
             routes,
             #[cfg(feature = "ops")]
@@ -219,6 +220,8 @@ impl Plan {
             stop_intake: wiring.stop,
             stop_serving: wiring.stop_serving,
             mounted,
+            last: wiring.last_parts,
+            stop_last: wiring.stop_last,
             relay,
             ops,
             deadline,
@@ -257,6 +260,6 @@ fn build_relay(
         relay = relay.on_span(traces.on_outgoing);
     }
     let relay = wiring.clock.clone().into_iter().fold(relay, |relay, clock| relay.clock(clock)).build()?;
-    wiring.health.push((runner::RELAY.to_owned(), relay.health().clone()));
+    wiring.health.push(PartHealth::new(runner::RELAY, relay.health().clone(), Role::Relay));
     Ok(Some((relay, names)))
 }

@@ -18,6 +18,7 @@ use tokio::task::{Id, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::volume;
 use super::wiring::Part;
 use crate::service::failure::without_repeats;
 
@@ -25,6 +26,8 @@ pub(super) const RELAY: &str = "the relay";
 /// How long the relay may work on the outbox after the last handler has finished. The wait must be bounded, because
 /// other processes can keep filling the outbox of a shared store.
 const MAX_FLUSH: Duration = Duration::from_secs(2);
+/// How long the last webhooks, and the last look at the store, may each delay its closing.
+const MAX_LAST_CALL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Kubernetes sends SIGTERM while it is still removing the pod from its load balancers.
 const KUBERNETES_DELAY: Duration = Duration::from_secs(5);
@@ -107,7 +110,7 @@ impl Deadline {
 }
 
 /// The kubelet sets this variable in every container.
-fn is_in_kubernetes() -> bool {
+pub(super) fn is_in_kubernetes() -> bool {
     std::env::var_os("KUBERNETES_SERVICE_HOST").is_some_and(|host| !host.is_empty())
 }
 
@@ -123,6 +126,9 @@ pub(super) struct Parts {
     pub(super) stop_intake: CancellationToken,
     pub(super) stop_serving: CancellationToken,
     pub(super) mounted: Option<DrainRoutes>,
+    /// The parts that take in work until the store closes.
+    pub(super) last: Vec<Part>,
+    pub(super) stop_last: CancellationToken,
     /// The relay, and the names of its destinations.
     pub(super) relay: Option<(Relay, Vec<String>)>,
     /// The server of the probes, the upkeep of the metrics, and the watch of the store. They run until the very end.
@@ -140,7 +146,9 @@ impl Parts {
     }
 
     pub(super) fn start(self, store: Box<dyn DedupStore>) -> Running {
-        let Self { intake, stop_intake, stop_serving, mounted, relay, ops, deadline, .. } = self;
+        let Self {
+            intake, stop_intake, stop_serving, mounted, last, stop_last, relay, ops, deadline, ..
+        } = self;
         let stop_relay = CancellationToken::new();
         let stop_intake = stop_intake.drop_guard();
         let stop_serving = stop_serving.drop_guard();
@@ -161,6 +169,8 @@ impl Parts {
             relay,
             intake,
             mounted,
+            last: Group::start(last),
+            stop_last: stop_last.drop_guard(),
             stop_intake,
             stop_serving,
             stop_relay,
@@ -177,7 +187,9 @@ pub(super) struct Running {
     relay: Group,
     intake: Group,
     mounted: Option<DrainRoutes>,
-    // A task may have passed its token on, so these two are cancelled even if the service is dropped.
+    last: Group,
+    // A task may have passed its token on, so these three are cancelled even if the service is dropped.
+    stop_last: DropGuard,
     stop_intake: DropGuard,
     stop_serving: DropGuard,
     stop_relay: CancellationToken,
@@ -212,6 +224,8 @@ impl Running {
             stop_intake,
             mut intake,
             mounted,
+            last,
+            stop_last,
             relay,
             mut ops,
         } = self;
@@ -263,8 +277,21 @@ impl Running {
             );
         }
 
-        let paused_claims = wait_for_other_users(&*store, relay_deadline).await;
-        let closed = timeout_at(started + deadline.timeout, store.close_store()).await;
+        let others = other_users(&*store);
+        if let Some(users) = &others {
+            // Claims continue at first, because a running handler may need another claim to finish, as `Producer::send` does.
+            let _ = timeout_at(halfway_to(relay_deadline), until_idle(users)).await;
+        }
+        let end = started + deadline.timeout;
+        let last_deadline = || halfway_to(end).min(Instant::now() + MAX_LAST_CALL);
+        drop(stop_last);
+        last.finish(last_deadline(), &mut errors).await;
+        let paused_claims = match &others {
+            Some(users) => Some(pause_and_wait(users, relay_deadline).await),
+            None => None,
+        };
+        let _ = timeout_at(last_deadline(), volume::warn_of_loss(&*store)).await;
+        let closed = timeout_at(end, store.close_store()).await;
         drop(paused_claims);
         let closed = closed.context("`shutdown_timeout` has passed").and_then(|closed| Ok(closed?));
         if let Err(error) = closed {
@@ -277,27 +304,33 @@ impl Running {
     }
 }
 
-/// Waits until no handler in this process needs the store. No new handler starts while the result lives.
-async fn wait_for_other_users(store: &dyn DedupStore, deadline: Instant) -> Option<DropGuard> {
+fn halfway_to(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now) / 2
+}
+
+/// Returns the users of the store in this process, if closing it would make their handlers fail.
+fn other_users(store: &dyn DedupStore) -> Option<StoreUsers<'_>> {
     let users = store.local_state().map(StoreUsers)?;
-    if !users.fail_after_close() || store.__private_has_other_owners() {
-        return None;
+    (users.fail_after_close() && !store.__private_has_other_owners()).then_some(users)
+}
+
+async fn until_idle(users: &StoreUsers<'_>) {
+    while users.held_keys() > 0 && users.fatal_error().is_none() {
+        sleep(POLL_INTERVAL).await;
     }
-    let idle = || async {
-        while users.held_keys() > 0 && users.fatal_error().is_none() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    // Claims continue at first, because a running handler may need another claim to finish, as `Producer::send` does.
-    let _ = tokio::time::timeout(deadline.saturating_duration_since(Instant::now()) / 2, idle()).await;
+}
+
+/// Waits until no handler in this process needs the store. No new handler starts while the result lives.
+async fn pause_and_wait(users: &StoreUsers<'_>, deadline: Instant) -> DropGuard {
     let paused = users.pause_claims();
-    if timeout_at(deadline, idle()).await.is_err() {
+    if timeout_at(deadline, until_idle(users)).await.is_err() {
         tracing::warn!(
             running = users.held_keys(),
             "closing the store while handlers still run, so they will run again; if they need longer, raise `shutdown_timeout`"
         );
     }
-    Some(paused)
+    paused
 }
 
 /// Completes when no message waits for one of `destinations`, or when the store can't tell.

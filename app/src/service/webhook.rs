@@ -64,7 +64,8 @@ impl<S: DedupStore + Clone> Service<S> {
     /// Like [`webhook`](Self::webhook), but in [`accept` mode](WebhookReceiverBuilder::build_accepting): the sender
     /// gets its response as soon as the event is stored, and a worker runs `handler` afterwards.
     ///
-    /// That worker has the same [durable retries](crate::Consumer::durable_retries) and drain period as a consumer.
+    /// That worker has the same [durable retries](crate::Consumer::durable_retries) and drain period as a consumer. If
+    /// the sender never retries, its events are stored until the end of a shutdown, and run after the next start.
     ///
     /// Receivers with the same provider and endpoint name share one queue. If their handlers differ, the service
     /// refuses to start.
@@ -93,7 +94,7 @@ fn waiting(path: String, receiver: WebhookReceiverBuilder, build: Box<BuildWaiti
     mount(path, receiver, move |receiver, wiring, path| {
         let overrides = |scope: &str, policy| read_overrides(wiring, scope, policy, PartKind::WaitingWebhook);
         let receiver = build(receiver.with_overrides(overrides))?;
-        wiring.health.push((format!("the webhook {path}"), receiver.health().clone()));
+        wiring.add_health(format!("the webhook {path}"), receiver.health().clone());
         let refusal = "its sender keeps the events that are not handled yet: use `accept_webhook`";
         wiring.follows.candidates.push((path.to_owned(), Err(refusal)));
         Ok(receiver)
@@ -159,6 +160,11 @@ where
         }
         let built = check_path(&path, wiring).and_then(|()| build(receiver, wiring, &path));
         let receiver = built.with_context(|| format!("the webhook {path} can't start"))?;
+        // In memory, a stored event would be lost too, and its sender would not even show a failure.
+        let outlasts_process = wiring.store.capabilities().durable || wiring.store.capabilities().shared;
+        if receiver.__private_loses_refused_events() && outlasts_process && !wiring.hands_out_routes {
+            keep_serving(&path, receiver.clone(), wiring);
+        }
         // This shares its path with the application's routes for other methods. A leftover POST route would take the
         // webhooks unnoticed, so that method is named, and axum refuses the overlap.
         let route = post_service(receiver.clone()).fallback_service(receiver.clone());
@@ -169,6 +175,13 @@ where
         });
         Ok(())
     })
+}
+
+/// Makes the service's server take this webhook until the store closes. Its receiver stores events even during a drain.
+fn keep_serving(path: &str, receiver: WebhookReceiver, wiring: &mut Wiring) {
+    let refuse = async || einmal_http::__private::draining::<axum::body::Body>();
+    let routes = wiring.last_routes.take().unwrap_or_else(|| axum::Router::new().fallback(refuse));
+    wiring.last_routes = Some(routes.route(path, post_service(receiver).fallback(refuse)));
 }
 
 fn check_path(path: &str, wiring: &mut Wiring) -> Result<(), InvalidSetting> {

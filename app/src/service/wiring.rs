@@ -18,6 +18,7 @@ use tracing::Span;
 
 use super::environment::Variables;
 use super::follows::Follows;
+use super::health::{PartHealth, Role};
 use super::hooks::Hooks;
 use super::scopes::Scopes;
 use crate::handler::IntoHandler;
@@ -71,7 +72,10 @@ pub(crate) struct Wiring {
     /// Cancelled after the shutdown delay. It stops the HTTP servers, and the parts that their requests may need.
     pub(crate) stop_serving: CancellationToken,
     pub(crate) parts: Vec<Part>,
-    pub(crate) health: Vec<(String, HealthCell)>,
+    /// The parts that take in work for as long as the store is open, and the token that stops them.
+    pub(super) last_parts: Vec<Part>,
+    pub(super) stop_last: CancellationToken,
+    pub(super) health: Vec<PartHealth>,
     /// The scopes of the workers so far.
     pub(crate) scopes: Scopes,
     pub(crate) follows: Follows,
@@ -79,6 +83,9 @@ pub(crate) struct Wiring {
     pub(crate) hooks: Hooks,
     #[cfg(feature = "http")]
     pub(crate) mounts: Vec<super::http::Mount>,
+    /// The routes that the first server continues to serve during the drain.
+    #[cfg(feature = "http")]
+    pub(super) last_routes: Option<axum::Router>,
     /// Whether the routes are mounted on a server that the service can't stop.
     #[cfg(any(feature = "api", feature = "webhook"))]
     pub(crate) hands_out_routes: bool,
@@ -95,7 +102,8 @@ impl Wiring {
         drain: Duration,
         traces: Option<TraceHooks>,
     ) -> Self {
-        let health = store.local_state().map(|state| (STORE.to_owned(), state.health().clone()));
+        let health =
+            store.local_state().map(|state| PartHealth::new(STORE, state.health().clone(), Role::Dependency));
         Self {
             local: store.local_state().cloned().unwrap_or_default(),
             checks: Vec::new(),
@@ -109,12 +117,16 @@ impl Wiring {
             stop: CancellationToken::new(),
             stop_serving: CancellationToken::new(),
             parts: Vec::new(),
+            last_parts: Vec::new(),
+            stop_last: CancellationToken::new(),
             health: health.into_iter().collect(),
             scopes: Scopes::default(),
             follows: Follows::default(),
             hooks: Hooks::default(),
             #[cfg(feature = "http")]
             mounts: Vec::new(),
+            #[cfg(feature = "http")]
+            last_routes: None,
             #[cfg(any(feature = "api", feature = "webhook"))]
             hands_out_routes: false,
             #[cfg(any(feature = "api", feature = "webhook"))]
@@ -139,6 +151,11 @@ impl Wiring {
         }
     }
 
+    /// Adds the health of something that requests may need.
+    pub(crate) fn add_health(&mut self, name: impl Into<String>, health: HealthCell) {
+        self.health.push(PartHealth::new(name, health, Role::Dependency));
+    }
+
     pub(crate) fn add_part(
         &mut self,
         name: String,
@@ -156,7 +173,7 @@ impl Wiring {
         sees_duplicates: bool,
         run: BoxFuture<'static, anyhow::Result<Summary>>,
     ) {
-        self.health.push((name.clone(), health.clone()));
+        self.health.push(PartHealth::new(&name, health.clone(), Role::Consumer));
         let stop = self.stop.clone();
         let must_keep_running = Arc::clone(&self.must_keep_running);
         self.add_part(name.clone(), async move {

@@ -5,6 +5,7 @@ mod ordering;
 mod release;
 mod reports;
 mod rig;
+mod shared_scope;
 mod world;
 
 use einmal_app::Service;

@@ -29,6 +29,7 @@ mod outbox;
 mod own_loop;
 mod poisoned;
 mod pool;
+mod readiness;
 mod rollout;
 mod secrets;
 mod settings;
@@ -38,6 +39,7 @@ mod sms_deadline;
 mod steps;
 mod traces;
 mod unusable;
+mod volume;
 mod webhooks;
 
 use einmal_test_support::database;

@@ -1,18 +1,20 @@
-//! The delay between the shutdown signal and the closing of the HTTP servers.
+//! When the HTTP servers close after the shutdown signal.
 
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::{Clock, MemoryConfig, MemoryStore};
+use einmal::{Clock, DedupStore, MemoryConfig, MemoryStore};
 use einmal_app::api::Api;
 use einmal_app::axum::{Router, routing};
+use einmal_app::webhook::{Provider, Verified, Webhook, WebhookReceiver};
 use einmal_app::{CancellationToken, Plain, Service};
+use einmal_services::wait::until_async;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use crate::common::{Collect, Running, forward, get, listener, refusal, response, send};
+use crate::common::{Collect, Running, TIMEOUT, forward, get, listener, refusal, response, send, until};
 use crate::http::receiver;
 use crate::mounted::call;
 use crate::own_loop::PausedClock;
@@ -124,4 +126,61 @@ async fn delay_applies_only_to_servers_and_stays_within_the_timeout() {
     assert!(Running::start(failing).ended().await.is_err() && started.elapsed() < SECOND);
     let error = refusal(server().shutdown_delay(6 * SECOND)).await;
     assert!(error.starts_with("shutdown_delay must be at most 5s"), "{error}");
+}
+
+#[tokio::test]
+async fn port_outlasts_the_drain_only_for_a_webhook_that_is_never_resent() {
+    for (is_resent, is_in_memory) in [(false, false), (true, false), (false, true)] {
+        let (folder, sent, (server, address)) =
+            (tempfile::tempdir().unwrap(), Collect::default(), listener());
+        let stays_open = !is_resent && !is_in_memory;
+        let [has_begun, may_end] = [(); 2].map(|()| CancellationToken::new());
+        let service = async |server| {
+            let store: Arc<dyn DedupStore> = match is_in_memory {
+                true => Arc::new(MemoryStore::default()),
+                false => Arc::new(einmal_app::store::sled(folder.path()).await.unwrap()),
+            };
+            let verify = |webhook: &Webhook<'_>| Ok(Verified::Event(Some(webhook.header("id")?.to_owned())));
+            let github =
+                WebhookReceiver::builder(Provider::custom("github", verify).comes_back(is_resent), "a");
+            let (has_begun, may_end) = (has_begun.clone(), may_end.clone());
+            let slow = async move || {
+                has_begun.cancel();
+                may_end.cancelled().await;
+            };
+            Service::builder(store)
+                .accept_webhook("/github", github, Plain(forward))
+                .accept_webhook("/stripe", receiver("b"), Plain(forward))
+                .destination("out", sent.clone())
+                .serve(server, Router::new().route("/slow", routing::get(slow)))
+                .shutdown_delay(Duration::ZERO)
+                .shutdown_timeout(Duration::from_secs(600))
+        };
+        let running = Running::start(service(server).await);
+        let in_flight = send(address, "GET /slow", "").await;
+        has_begun.cancelled().await;
+        running.shutdown.cancel();
+
+        if !stays_open {
+            until_async("the port to close", TIMEOUT, async || TcpStream::connect(address).await.is_err())
+                .await;
+        } else {
+            let status = async |line| response(send(address, line, "id: 1\r\n").await).await.0;
+            until_async("the drain", TIMEOUT, async || status("GET /other").await == 503).await;
+            for line in ["GET /slow", "POST /stripe", "GET /github"] {
+                assert_eq!(status(line).await, 503, "{line}");
+            }
+            assert_eq!(status("POST /github").await, 200);
+        }
+        may_end.cancel();
+        assert_eq!(response(in_flight).await.0, 200);
+        running.ended().await.unwrap();
+        assert!(TcpStream::connect(address).await.is_err());
+
+        if stays_open {
+            let next = Running::start(service(listener().0).await);
+            until("the stored event to run", || sent.messages().len() == 1).await;
+            next.stop().await.unwrap();
+        }
+    }
 }

@@ -13,7 +13,7 @@ const VALID_FOR: Duration = Duration::from_hours(3 * 24);
 /// What a confirmation permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HazardKind {
-    /// A new scope reads a log that another scope has consumed.
+    /// A new scope reads a log or queue that another scope has consumed.
     NewScope,
     /// A scope finds its message IDs in another way than before.
     IdRule,
@@ -25,19 +25,30 @@ pub enum HazardKind {
     Target,
     /// The store has lost its data.
     DataLoss,
+    /// An embedded store is deleted with its pod.
+    NoVolume,
 }
 
 /// Users' deployments contain these names, so they must not change.
-const KINDS: [(HazardKind, &str); 6] = [
+const KINDS: [(HazardKind, &str); 7] = [
     (HazardKind::NewScope, "new-scope"),
     (HazardKind::IdRule, "id-rule"),
     (HazardKind::NewStore, "new-store"),
     (HazardKind::Replay, "replay"),
     (HazardKind::Target, "target"),
     (HazardKind::DataLoss, "data-loss"),
+    (HazardKind::NoVolume, "no-volume"),
 ];
 
+/// The kinds whose name alone confirms them permanently. Any other would erase evidence at every start.
+const MAY_BE_PERMANENT: [HazardKind; 3] = [HazardKind::NewScope, HazardKind::NewStore, HazardKind::NoVolume];
+
 impl HazardKind {
+    fn parse(name: &str) -> Option<Self> {
+        let name = name.replace('_', "-");
+        KINDS.into_iter().find(|(_, known)| name.eq_ignore_ascii_case(known)).map(|(kind, _)| kind)
+    }
+
     fn name(self) -> &'static str {
         KINDS.iter().find(|(kind, _)| *kind == self).map_or("", |(_, name)| name)
     }
@@ -61,12 +72,24 @@ impl Hazard {
     pub(crate) fn describe(&self, now: Timestamp) -> String {
         let Self { kind, name, found, repair } = self;
         let today: String = format_utc(now).chars().take_while(|c| *c != 'T').collect();
-        format!(
+        let permanent = match MAY_BE_PERMANENT.contains(kind) {
+            true => {
+                format!(" For tests and disposable stores, the value `{}` alone is permanent.", kind.name())
+            }
+            false => String::new(),
+        };
+        // Only a service checks the volume.
+        let outside = match kind {
+            HazardKind::NoVolume => "",
+            _ => " Outside a service, pass the value to the builder's `accept`",
+        };
+        let text = format!(
             "{found}. {repair}. To go on regardless, start with EINMAL_ACCEPT={}:{}:{today}, which is valid for three \
-             days. Outside a service, pass that value to the builder's `accept`",
+             days.{permanent}{outside}",
             kind.name(),
             encoded(name)
-        )
+        );
+        text.trim_end_matches('.').to_owned()
     }
 }
 
@@ -91,8 +114,7 @@ impl Confirmation {
     fn parse(value: &str) -> Option<Self> {
         let (kind, rest) = value.split_once(':')?;
         let (name, date) = rest.rsplit_once(':')?;
-        let (kind, _) =
-            KINDS.into_iter().find(|(_, known)| kind.replace('_', "-").eq_ignore_ascii_case(known))?;
+        let kind = HazardKind::parse(kind)?;
         let date = humantime::parse_rfc3339(&format!("{date}T00:00:00Z")).ok()?;
         let date = Timestamp::MIN.after(date.duration_since(UNIX_EPOCH).ok()?);
         Some(Self { kind, name: name.to_owned(), date })
@@ -110,7 +132,10 @@ impl Confirmation {
 
 /// The changes that an operator has confirmed.
 #[derive(Clone, Debug, Default)]
-pub struct Confirmations(Vec<Confirmation>);
+pub struct Confirmations {
+    dated: Vec<Confirmation>,
+    permanent: Vec<HazardKind>,
+}
 
 impl Confirmations {
     /// Reads the values in `text`, which are separated by commas, semicolons or whitespace.
@@ -119,39 +144,57 @@ impl Confirmations {
     /// Names `field` and the form of a value.
     pub fn parse(field: &'static str, text: &str) -> Result<Self, InvalidSetting> {
         let values = text.split(|c: char| c.is_whitespace() || ",;'\"".contains(c));
-        let values = values.filter(|value| !value.is_empty());
-        let parsed = values.map(|value| Confirmation::parse(value.trim_start_matches("EINMAL_ACCEPT=")));
-        parsed.collect::<Option<_>>().map(Self).ok_or_else(|| {
-            let problem = format!(
-                "must have values of the form KIND:NAME:YYYY-MM-DD, as an error prints them, where KIND is one of {}",
-                KINDS.map(|(_, name)| name).join(", ")
-            );
-            InvalidSetting::new(field, problem)
-        })
+        let mut all = Self::default();
+        for value in values.filter(|value| !value.is_empty()) {
+            let value = value.trim_start_matches("EINMAL_ACCEPT=");
+            match HazardKind::parse(value).filter(|kind| MAY_BE_PERMANENT.contains(kind)) {
+                Some(kind) => all.permanent.push(kind),
+                None => all.dated.push(Confirmation::parse(value).ok_or_else(|| malformed(field))?),
+            }
+        }
+        Ok(all)
     }
 
     pub(crate) fn extend(&mut self, other: Self) {
-        self.0.extend(other.0);
+        self.dated.extend(other.dated);
+        self.permanent.extend(other.permanent);
     }
 
+    /// Returns whether a dated value confirms this change.
     pub(crate) fn permit(&self, kind: HazardKind, name: &str, now: Timestamp) -> bool {
-        self.0.iter().any(|value| value.is_for(kind, name) && value.is_valid(now))
+        self.dated.iter().any(|value| value.is_for(kind, name) && value.is_valid(now))
     }
 
     /// Returns the text of the error, unless `hazard` is confirmed.
     pub(crate) fn check(&self, hazard: &Hazard, now: Timestamp) -> Result<(), String> {
-        if self.permit(hazard.kind, &hazard.name, now) {
-            tracing::info!(kind = hazard.kind.name(), "this change is confirmed: {}", hazard.found);
+        let is_permanent = self.permanent.contains(&hazard.kind);
+        if is_permanent || self.permit(hazard.kind, &hazard.name, now) {
+            tracing::info!(
+                kind = hazard.kind.name(),
+                is_permanent,
+                "this change is confirmed: {}",
+                hazard.found
+            );
             return Ok(());
         }
-        let is_outdated = self.0.iter().any(|value| value.is_for(hazard.kind, &hazard.name));
-        let note = match (is_outdated, self.0.is_empty()) {
+        let is_outdated = self.dated.iter().any(|value| value.is_for(hazard.kind, &hazard.name));
+        let note = match (is_outdated, self.dated.is_empty() && self.permanent.is_empty()) {
             (true, _) => ". The value that is set now has a date that is not valid today",
             (false, false) => ". The value that is set now has another kind or name",
             (false, true) => "",
         };
         Err(hazard.describe(now) + note)
     }
+}
+
+fn malformed(field: &'static str) -> InvalidSetting {
+    let problem = format!(
+        "must have values of the form KIND:NAME:YYYY-MM-DD, as an error prints them, where KIND is one of {}. Only \
+         these may stand without a name and a date: {}",
+        KINDS.map(|(_, name)| name).join(", "),
+        MAY_BE_PERMANENT.map(HazardKind::name).join(", ")
+    );
+    InvalidSetting::new(field, problem)
 }
 
 #[cfg(test)]
@@ -198,6 +241,22 @@ mod tests {
         }
         assert!(check("new-scope:ledger:2027-01-01", "ledger").unwrap_err().contains("not valid today"));
         assert!(check("new-scope:books:2027-01-05", "ledger").unwrap_err().contains("another kind or name"));
+    }
+
+    #[test]
+    fn only_three_kinds_can_be_permanent_and_each_confirms_only_itself() {
+        for (kind, name) in KINDS {
+            let hazard = Hazard { kind, name: "ledger".into(), found: "found".into(), repair: "Fix".into() };
+            let may_be_bare = ["new-scope", "new-store", "no-volume"].contains(&name);
+            assert_eq!(hazard.describe(NOW).contains(&format!("`{name}` alone")), may_be_bare);
+            match Confirmations::parse("accept", &format!("replay:a:2027-01-05, {}", name.to_uppercase())) {
+                Ok(values) => {
+                    assert!(may_be_bare && values.check(&hazard, NOW.after(1000 * DAY)).is_ok(), "{name}");
+                    assert_eq!(check(name, "books").is_ok(), kind == HazardKind::NewScope);
+                }
+                Err(error) => assert!(!may_be_bare && error.to_string().contains("without a name"), "{name}"),
+            }
+        }
     }
 
     #[test]

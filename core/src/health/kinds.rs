@@ -51,6 +51,8 @@ kinds! {
         RefusedWebhooks = "refused webhooks",
         ExpiredMessages = "expired messages",
         MixedOrigins = "mixed_origins",
+        SharedScope = "shared scope",
+        Replicas = "replicas",
         JobOrder = "job order",
         HeldJobs = "held jobs",
         NoOrderingKeys = "no ordering keys",

@@ -239,7 +239,7 @@ impl Operator {
     }
 
     /// Returns the reports that running workers have stored with their increments, oldest first.
-    pub(super) async fn recorded_reports(&self) -> Result<Vec<Row<Report>>, StoreError> {
+    pub(crate) async fn recorded_reports(&self) -> Result<Vec<Row<Report>>, StoreError> {
         let mut reports = Vec::new();
         for Row { number, age, value } in HISTORY.read(&self.store).await? {
             match value {

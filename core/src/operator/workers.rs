@@ -18,6 +18,7 @@ use crate::message::id::Scope;
 use crate::mode::Mode;
 use crate::process_state::endpoints::EndpointReport;
 pub(crate) use crate::process_state::poll::POLL_INTERVAL;
+use crate::store::positions::ReadLog;
 pub(super) use crate::store::system_tables::MAX_REPORT_AGE;
 use crate::store::system_tables::{REQUEST_LIFETIME, Row, Table, WATCHERS};
 
@@ -104,6 +105,16 @@ pub struct Report {
     /// The hashes of the topics and queues that have messages in its queue, but that it does not consume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unread_sources: Vec<u64>,
+    /// What it reads from a log, once it has committed a position.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) reader: Option<LogReader>,
+}
+
+/// A Kafka consumer group or NATS consumer.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct LogReader {
+    pub(crate) consumer: String,
+    pub(crate) logs: Vec<ReadLog>,
 }
 
 /// An open [circuit breaker](crate::worker::CircuitBreaker).
@@ -187,6 +198,7 @@ impl Report {
             increment: None,
             reads_originals: true,
             unread_sources: Vec::new(),
+            reader: None,
         }
     }
 }
@@ -226,7 +238,11 @@ impl Operator {
         } else {
             latest(self.recorded_reports().await?, MAX_RECORDED_AGE)
         };
-        reports.iter_mut().for_each(|report| (report.increment, report.reads_originals) = (None, false));
+        for report in &mut reports {
+            report.increment = None;
+            report.reads_originals = false;
+            report.reader = None;
+        }
         let endpoints = if request_age.is_some() { self.endpoint_reports().await? } else { Vec::new() };
         Ok(WorkerStatus { reports, is_live: request_age.is_some(), endpoints })
     }

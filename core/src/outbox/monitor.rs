@@ -30,6 +30,8 @@ const NO_RELAY_AFTER: Duration = Duration::from_secs(10);
 /// How long a queue that this outbox does not declare may go unread before a warning is logged. It is longer, because
 /// such a queue may only be waiting for its next worker.
 const ORPHANED_AFTER: Duration = Duration::from_secs(60);
+/// The same for a queue whose work is not due yet, so that it can be moved before it is late.
+const ORPHANED_EARLY_AFTER: Duration = Duration::from_mins(10);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -424,16 +426,17 @@ impl OutboxMonitor {
             all.iter().filter(|counts| is_unread(counts) && is_orphan(&counts.queue))
         {
             let mut since = before.get(queue).copied().unwrap_or(Some(now));
-            // Entries that are not due yet have no age, and need no reader.
-            if since
-                .take_if(|since| now >= *since + ORPHANED_AFTER && *oldest >= Some(ORPHANED_AFTER))
-                .is_some()
+            // Entries that are not due yet have no age.
+            let is_overdue = *oldest >= Some(ORPHANED_AFTER);
+            let patience = if is_overdue { ORPHANED_AFTER } else { ORPHANED_EARLY_AFTER };
+            if since.take_if(|since| now >= *since + patience).is_some()
                 && local.is_none_or(|local| local.reported_orphans().insert(queue.clone()))
             {
+                let state = if is_overdue { "waiting" } else { "scheduled" };
                 tracing::warn!(
                     queue = queue.as_str(),
                     waiting,
-                    "work is waiting in a queue that no worker or relay reads: if the queue was renamed, also run one under the old name"
+                    "work is {state} in a queue that no worker or relay reads: if the queue was renamed, also run one under the old name"
                 );
             }
             orphans.insert(queue.clone(), since);

@@ -139,13 +139,14 @@ impl Tracker {
         }
     }
 
-    /// Marks `health` as degraded while a scope has mixed origins, which lasts until the keys from the other origins
-    /// have expired.
+    /// Marks `health` as degraded while a scope has mixed origins, which lasts until the other origins have been
+    /// silent for a day, or their keys have expired.
     pub(crate) fn update_health(&self, health: &HealthCell) {
         let now = self.clock.monotonic();
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
-        let live = state.feeds.iter().filter(|(_, expires)| !self.is_shared && now < **expires);
-        match self.store.local().origins().describe_mix(live.map(|(feed, _)| &**feed), now) {
+        let active =
+            state.feeds.iter().filter(|(feed, expires)| !self.is_shared && feed.is_active(**expires, now));
+        match self.store.local().origins().describe_mix(active.map(|(feed, _)| &**feed), now) {
             // The registry has already logged the warning.
             Some(reason) => health.issue(IssueKind::MixedOrigins).degrade_quietly(reason),
             None => health.issue(IssueKind::MixedOrigins).clear(),

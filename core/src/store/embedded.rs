@@ -191,7 +191,7 @@ impl<E: Engine> EmbeddedStore<E> {
             socket: std::sync::OnceLock::new(),
             local: LocalState::default().with_disk(crate::process_state::DiskInfo {
                 max_bytes: shared.base.max_bytes,
-                is_volatile: check_file_system(&shared.base.path).severity == crate::check::Severity::Warning,
+                volatile_directory: file_system::volatile_directory(&shared.base.path),
             }),
             reclaim: disk_watch::ReclaimState::new(&shared.disk_usage).into(),
             shared,

@@ -31,6 +31,22 @@ pub(crate) struct LogPosition {
     pub(crate) offsets: BTreeMap<i32, i64>,
 }
 
+/// The part of a log that a consumer reads. Workers' reports store it as JSON, so its field names must not change.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ReadLog {
+    /// See [`LogPosition::log`].
+    pub(crate) id: String,
+    /// See [`LogPosition::subjects`].
+    pub(crate) subjects: Vec<String>,
+}
+
+/// Returns whether a message can pass both sets of filters. An empty set passes all messages.
+pub(crate) fn share_subject(own: &[String], others: &[String], overlap: impl Fn(&str, &str) -> bool) -> bool {
+    own.is_empty()
+        || others.is_empty()
+        || own.iter().any(|own| others.iter().any(|other| overlap(own, other)))
+}
+
 impl LogPosition {
     /// A position passes the messages that its filters exclude, so each set of filters has its own.
     pub(crate) fn key(&self) -> Key {

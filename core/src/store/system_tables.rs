@@ -23,7 +23,8 @@
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:id-rules` | where a scope finds the message IDs of a topic or queue | JSON |
 //! | `einmal:offsets` | a topic for which the consumer group of a scope has had a committed offset | JSON |
-//! | `einmal:consumers` | the first start of a log's consumer | JSON |
+//! | `einmal:consumers` | the first start of a consumer of a log or a RabbitMQ queue | JSON |
+//! | `einmal:no-volume` | the confirmation that the store has no persistent volume | JSON `null` |
 //! | `einmal:positions` | the offsets that a scope has committed in a topic or stream | JSON |
 //! | `einmal:gaps` | a consumer whose position was past the end of its stream | JSON |
 //! | `einmal:targets` | the hash of a target that a destination's name has had | JSON |

@@ -195,6 +195,7 @@ impl<A: Adapter> WorkerBuilder<A> {
 
     /// Confirms a change at which the worker has stopped with a [`WorkerError::Hazard`](super::WorkerError::Hazard).
     /// Pass the `value` that the error has printed, which is valid for three days. An empty one confirms nothing.
+    /// For tests, `new-scope` and `new-store` alone are permanent.
     ///
     /// A service reads this value from the variable `EINMAL_ACCEPT`.
     #[doc(alias("confirm", "EINMAL_ACCEPT"))]

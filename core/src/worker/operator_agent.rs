@@ -6,6 +6,7 @@
 
 mod release;
 mod retry_report;
+mod shared_scope;
 mod status;
 mod stored_gauges;
 mod unattended;
@@ -117,6 +118,7 @@ impl<'a> OperatorAgent<'a> {
                 self.maintain_index(),
                 self.sweep_originals(),
                 self.report_retries(),
+                self.report_shared_scope(),
                 self.poll()
             );
         })

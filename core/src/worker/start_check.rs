@@ -8,6 +8,7 @@
 //! Tested by `first_start_with_three_replicas`.
 
 mod new_scope;
+mod volume;
 
 use std::sync::Arc;
 
@@ -23,12 +24,14 @@ use crate::flow::disposition::Unsettled;
 use crate::health::IssueKind;
 use crate::message::id::Scope;
 use crate::message::identify::{IdRule, Identify};
+use crate::message::origin::Origin;
 use crate::process_state::hazards::{CheckError, until_checked};
 use crate::process_state::origins::id_rules;
 use crate::store::system_tables::is_consumer_queue;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 use crate::store::{DedupStore, LocalState, positions};
 pub use new_scope::{LogSource, LogStart};
+pub use volume::{check_volume, volatile_directory};
 
 /// How far the checks of a worker have come.
 #[derive(Clone, Debug, Default)]
@@ -97,6 +100,11 @@ pub(super) async fn check_survey(shared: &Shared) {
     }
 }
 
+/// Judges the consumer of a queue, whose origin is known only once it has connected.
+pub(super) async fn check_queue(shared: &Shared, queue: &str, origin: &Origin) {
+    advance(shared, || new_scope::check_queue(&shared.flow, queue, origin)).await;
+}
+
 /// Runs one part of the checks, and then enters the next stage or stops the worker.
 async fn advance<F: Future<Output = Result<Stage, CheckError>>>(shared: &Shared, check: impl Fn() -> F) {
     let flow = &shared.flow;
@@ -154,8 +162,14 @@ pub async fn check_webhook(
     let store = TimedStore::new(store, Arc::clone(&clock), ADMIN_TIMEOUT);
     let rule = IdRule::new(&identify);
     let check = || id_rules::check(&store, &local, scope.as_str(), &rule, |source| source == scope.as_str());
-    until_checked(&*clock, check, drop).await.map_err(|error| match error {
-        CheckError::Hazard(reason) => WorkerError::Hazard(reason),
-        CheckError::Store(error) => WorkerError::Fatal(Unsettled::Store(error)),
-    })
+    Ok(until_checked(&*clock, check, drop).await?)
+}
+
+impl From<CheckError> for WorkerError {
+    fn from(error: CheckError) -> Self {
+        match error {
+            CheckError::Hazard(reason) => Self::Hazard(reason),
+            CheckError::Store(error) => Self::Fatal(Unsettled::Store(error)),
+        }
+    }
 }

@@ -30,8 +30,8 @@ use axum::routing::{get, post_service};
 use einmal_app::postgres::reject_bad_data;
 use einmal_app::webhook::{Provider, WebhookReceiver};
 use einmal_app::{
-    Consumer, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, Steps, check_status, handler,
-    store,
+    CancellationToken, Consumer, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, Steps,
+    check_status, handler, store,
 };
 use reqwest::redirect::Policy;
 use serde::{Deserialize, Serialize};
@@ -151,10 +151,16 @@ async fn main() -> Result<()> {
         .route("/", get(async || "the shop"))
         .route("/stripe", post_service(einmal.routes()));
     let listener = tokio::net::TcpListener::bind(var("LISTEN")?).await?;
-    let server = axum::serve(listener, app).with_graceful_shutdown(async move {
+    let stop = CancellationToken::new();
+    let server = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
+    let server = tokio::spawn(server.into_future());
+
+    let signal = async {
         tokio::select! { _ = terminate.recv() => {}, _ = ctrl_c() => {} }
-    });
-    // When the server has stopped, Einmal waits for its running handlers.
-    running.run_until(server).await??;
+    };
+    // The server stops last, so that webhooks still arrive while Einmal waits for its running handlers.
+    running.run_until(signal).await?;
+    stop.cancel();
+    server.await??;
     Ok(())
 }

@@ -178,6 +178,13 @@ impl WebhookReceiver {
         self.0.unusable.health()
     }
 
+    /// For `einmal-app`: returns whether this stores the events of a sender that never retries. A tenant may be one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn __private_loses_refused_events(&self) -> bool {
+        self.0.accepts() && (!self.0.provider.comes_back || self.0.tenants.is_some())
+    }
+
     /// Shuts the receiver down gracefully, like [`IdempotencyLayer::drain`](crate::IdempotencyLayer::drain).
     #[must_use = "handlers that are still running are interrupted when the process exits"]
     pub async fn drain(&self, timeout: Duration) -> usize {

@@ -13,7 +13,8 @@ use self::replica::{Broker, Replica, Store};
 use self::site::Site;
 use self::stops::{
     adopted_group_and_idle_upgrade, changed_id_rule, first_start_with_three_replicas, lost_position,
-    malformed_confirmation, rebuild_and_a_later_second_consumer, renamed_consumer, replaced_store,
+    malformed_confirmation, permanent_confirmations, rebuild_and_a_later_second_consumer, renamed_consumer,
+    renamed_scope_of_a_queue, replaced_store,
     second_service_with_another_target_is_refused_until_it_is_confirmed,
 };
 
@@ -34,6 +35,8 @@ table! {
         rabbitmq_fjall = RabbitMq + Fjall, rabbitmq_redis = RabbitMq + Redis, nats = Nats + Sled, sqs = Sqs + Sled, mqtt = Mqtt + Sled;
     replaced_store: sled = Kafka + Sled, fjall = Kafka + Fjall, postgres = Kafka + Postgres, redis = Kafka + Redis;
     renamed_consumer: kafka = Kafka + Sled, nats = Nats + Redis;
+    renamed_scope_of_a_queue: sled = RabbitMq + Sled, postgres = RabbitMq + Postgres;
+    permanent_confirmations: kafka = Kafka + Sled;
     rebuild_and_a_later_second_consumer: kafka = Kafka + Sled;
     first_start_with_three_replicas: kafka = Kafka + Redis, nats = Nats + Postgres;
     adopted_group_and_idle_upgrade: kafka = Kafka + Sled;
@@ -119,6 +122,7 @@ async fn replicas(site: &mut Site) {
     }
     let _second = site.start(&[]);
     first.outlast_rollout();
+    first.until_issues(usize::from(!is_shared));
     let warnings = first.stop();
     assert_eq!(
         count(&warnings, "this store is local to one process"),
@@ -137,7 +141,7 @@ async fn ordered_replicas_without_a_shared_store(site: &mut Site) {
     first.outlast_rollout();
     first.until("stop the consumers that don't share");
     first.until("x-single-active-consumer");
-    first.until_issues(1);
+    first.until_issues(2);
     second.stop_with(&["the queue still has another consumer"]);
     first.until_issues(0);
 }

@@ -275,6 +275,25 @@ async fn messages_of_a_removed_topic_are_reported_until_it_is_consumed_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn messages_of_a_topic_that_is_gone_run_after_the_remedy() {
+    let shop = Shop::with_backlog(30).await;
+    shop.fix();
+    let moved = shop.start("mirror.payments", |ledger| ledger).await;
+    sleep(90 * SECOND).await;
+    let commands = [
+        "`einmal queue dead-letter consumer:ledger --all --without-worker`",
+        r#"`einmal redrive --scope ledger --error "had no worker"`"#,
+    ];
+    assert_says(&moved.health(), &commands);
+    moved.stop().await;
+    assert_eq!(dead_letter_stranded(&shop.operator, QUEUE, &ada()).await.unwrap().changed, 30);
+    let moved = shop.start("mirror.payments", |ledger| ledger).await;
+    let all = shop.operator.select(&Filter::default()).await.unwrap();
+    shop.operator.redrive(&all, &RedriveOptions::default(), &ada()).await.unwrap();
+    shop.assert_recovers(moved, 30).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn live_consumer_is_not_reported_as_missing_during_its_rollouts() {
     let shop = Shop::with_backlog(30).await;
     let neighbour = shop.start("mails", |ledger| ledger.scope("mailer")).await;

@@ -60,6 +60,7 @@ pub(super) struct DiskState {
     pub(super) failed_claims: Arc<AtomicU64>,
     /// Refuses the next write of outcomes, and leaves their claims in place.
     pub(super) refuses_next_outcomes: Arc<AtomicBool>,
+    pub(super) is_shared: Arc<AtomicBool>,
 }
 
 impl Default for DiskState {
@@ -72,6 +73,7 @@ impl Default for DiskState {
             fails_claims: Arc::default(),
             failed_claims: Arc::default(),
             refuses_next_outcomes: Arc::default(),
+            is_shared: Arc::default(),
         }
     }
 }
@@ -90,7 +92,7 @@ impl Hooks for DiskState {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.store.capabilities().durable(true)
+        self.store.capabilities().durable(true).shared(self.is_shared.load(Ordering::Relaxed))
     }
 
     fn local_state(&self) -> Option<&LocalState> {

@@ -23,13 +23,15 @@ use crate::error::StoreError;
 use crate::flow::disposition::Unsettled;
 use crate::flow::{Flow, Lease};
 use crate::message::delivery::{Delivery, Position};
-use crate::store::positions::{self, LogPosition};
+use crate::store::positions::{self, LogPosition, ReadLog};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
 /// The longest time between two writes of the position, and for which a read of it is cached.
 const INTERVAL: Duration = Duration::from_secs(60);
 /// How long the last write may delay a shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limits the size of a worker's report, because a pattern can match thousands of topics.
+const MAX_REPORTED_LOGS: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct ReplayGuard {
@@ -47,6 +49,8 @@ struct Logs {
     ids: HashMap<String, String>,
     /// The positions that are not stored yet.
     unsaved: BTreeMap<positions::Key, LogPosition>,
+    /// The log in which this worker has last committed a position, for each topic or stream.
+    read: BTreeMap<String, ReadLog>,
 }
 
 impl ReplayGuard {
@@ -60,9 +64,16 @@ impl ReplayGuard {
 
     pub(crate) fn observe_commit(&self, position: LogPosition) {
         let mut logs = self.logs();
+        let read = ReadLog { id: position.log.clone(), subjects: position.subjects.clone() };
+        logs.read.insert(position.source.clone(), read);
         let unsaved = logs.unsaved.entry(position.key()).or_insert_with(|| position.clone());
         unsaved.offsets.extend(position.offsets);
         self.has_unsaved.notify_one();
+    }
+
+    /// Returns the logs in which this worker has committed a position.
+    pub(crate) fn read_logs(&self) -> Vec<ReadLog> {
+        self.logs().read.values().take(MAX_REPORTED_LOGS).cloned().collect()
     }
 
     /// Forgets how far the scope has come in `log`, whose offsets now belong to other messages.

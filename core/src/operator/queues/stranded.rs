@@ -17,7 +17,11 @@ pub fn stranded_remedy(counts: &RetryCounts) -> Option<String> {
         _ if counts.unsubscribed > 0 => Some(format!(
             "subscribe a consumer of the scope {scope:?} to that topic or queue until its messages have run; \
              otherwise they become dead letters after 19 hours or more, and a redrive passes those to any \
-             handler of the scope, whatever its topic"
+             handler of the scope, whatever its topic. If the topic is gone, as after a move to a mirror, stop \
+             the scope's workers, run `einmal queue dead-letter {} --all --without-worker`, start them again, and \
+             run `einmal redrive --scope {} --error \"had no worker\"`",
+            shell_word(&counts.queue),
+            shell_word(scope)
         )),
         Reason::Worker if counts.is_destination => {
             Some("run a service with that destination until its queue is empty".to_owned())

@@ -9,6 +9,7 @@ use super::Arrival;
 
 /// The maximum number of origins that a warning names.
 const MAX_NAMED: usize = 4;
+const ACTIVE_FOR: Duration = Duration::from_hours(24);
 
 /// One origin whose messages go into one scope. It is stored as JSON, so its field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -117,7 +118,17 @@ impl Feed {
     pub(super) fn is_from_log(&self, name: &str, location: Option<&str>) -> bool {
         let stream = self.source_prefix.as_deref().and_then(|prefix| prefix.strip_suffix('.'));
         let has_name = stream == Some(name) || (self.is_log && self.source == name);
-        has_name && self.kind.is_some() && self.locations.first().map(String::as_str) == location
+        has_name && self.has_origin() && self.locations.first().map(String::as_str) == location
+    }
+
+    pub(super) const fn has_origin(&self) -> bool {
+        self.kind.is_some()
+    }
+
+    /// Returns whether a message has come within the last day, given when the feed's last keys expire. The keys of an
+    /// origin that a scope has left stay for weeks, and an issue that lasted as long would hide all others.
+    pub(super) fn is_active(&self, expires: Duration, now: Duration) -> bool {
+        now < expires.saturating_sub(self.lifetime.saturating_sub(ACTIVE_FOR))
     }
 
     pub(super) const fn has_scope_setting(&self) -> bool {

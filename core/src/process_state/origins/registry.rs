@@ -123,14 +123,19 @@ impl Registry {
         warnings.into_iter().for_each(|warning| state.warn(warning));
     }
 
-    /// Returns a warning if one of `feeds` shares its key space with another origin.
+    /// Returns a warning if one of `feeds` shares its key space with another origin that is still active.
     pub(super) fn describe_mix<'a>(
         &self,
         feeds: impl Iterator<Item = &'a Feed>,
         now: Duration,
     ) -> Option<String> {
         let state = self.lock();
-        feeds.filter_map(|feed| feed.describe_mix(live(state.key_spaces.get(&feed.key_space())?, now))).min()
+        let describe = |feed: &Feed| {
+            let known_feeds = state.key_spaces.get(&feed.key_space())?.iter();
+            let active = known_feeds.filter(|known| known.feed.is_active(known.expires, now));
+            feed.describe_mix(active.map(|known| &*known.feed))
+        };
+        feeds.filter_map(describe).min()
     }
 
     /// Takes the pending work. `None` means that the exchange task must end.

@@ -1,5 +1,5 @@
 //! Warns of a new scope on an origin that another scope has consumed, because a resent message runs again in it. A
-//! consumer that would replay its whole log is refused instead, by `worker/start_check`.
+//! consumer of a RabbitMQ queue, or one that would replay its whole log, is refused instead, by `worker/start_check`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use super::feed::Feed;
 use super::table::{read_all, read_live};
-use super::{Registry, Tracker};
+use super::{Arrival, Registry, Tracker};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
+use crate::message::delivery::Position;
 use crate::message::id::Scope;
 use crate::message::identify::IdRule;
+use crate::message::origin::Origin;
 use crate::store::timed::TimedStore;
 
 const CHECK: &str = "scope";
@@ -78,6 +80,15 @@ impl StoredFeeds {
 
     pub(crate) fn consumers_of_log(&self, name: &str, location: Option<&str>) -> BTreeSet<String> {
         self.0.iter().filter(|feed| feed.is_from_log(name, location)).map(|feed| feed.scope.clone()).collect()
+    }
+
+    /// Returns the scopes that have consumed the queue which `scope` is about to consume.
+    pub(crate) fn consumers_of_queue(&self, scope: &Scope, queue: &str, origin: &Origin) -> BTreeSet<String> {
+        let position = Position::in_queue(queue);
+        let arrival = Arrival { scope, position: &position, origin: Some(origin), id_has_source: false };
+        let own = Feed::new(&arrival, Duration::ZERO);
+        let same = self.0.iter().filter(|feed| feed.has_origin() && own.has_messages_of(feed));
+        same.map(|feed| feed.scope.clone()).collect()
     }
 
     pub(crate) fn scopes(&self) -> BTreeSet<Scope> {
@@ -155,7 +166,8 @@ fn advice(earlier: &Feed) -> String {
     };
     format!(
         "if you renamed this consumer or its group, {fix} to keep its outcomes. To rebuild a projection, set \
-         `rebuilds`. A second, independent consumer needs no change, except to confirm its first start on Kafka or NATS"
+         `rebuilds`. A second, independent consumer, such as one that you have split off, must keep its own scope, and \
+         confirm its first start on Kafka, NATS or RabbitMQ"
     )
 }
 

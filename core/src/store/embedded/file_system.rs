@@ -2,12 +2,14 @@
 //! machine or the container.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::check::Finding;
+use crate::check::{Finding, Severity};
 
 const CHECK: &str = "file_system";
 const FIX: &str = "keep the store on a persistent block volume";
+/// Stands for the type of a mount whose directory the kubelet deletes with its pod.
+const EMPTY_DIR: &str = "emptyDir";
 
 /// Checks the type of the file system that holds `path`, or would hold it. The type is known only on Linux.
 ///
@@ -15,12 +17,18 @@ const FIX: &str = "keep the store on a persistent block volume";
 /// println!("{}", einmal::store::embedded::check_file_system("billing-store".as_ref()));
 /// ```
 pub fn check_file_system(path: &Path) -> Finding {
-    let mounts = fs::read("/proc/self/mounts").unwrap_or_default();
+    let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mounts = String::from_utf8_lossy(&mounts);
     let path = std::path::absolute(path).unwrap_or_default();
     let nearest = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
     let kind = nearest.and_then(|path| file_system_type(&mounts, &path)).unwrap_or("unknown");
     check_type(kind)
+}
+
+/// Returns the canonical form of `path`, if its files are lost with the container or in a reboot.
+pub(super) fn volatile_directory(path: &Path) -> Option<PathBuf> {
+    let is_volatile = check_file_system(path).severity == Severity::Warning;
+    is_volatile.then(|| path.canonicalize().unwrap_or_else(|_| path.to_owned()))
 }
 
 fn check_type(kind: &str) -> Finding {
@@ -34,6 +42,7 @@ fn check_type(kind: &str) -> Finding {
     };
     match kind {
         "tmpfs" | "ramfs" | "devtmpfs" => volatile("the machine restarts"),
+        EMPTY_DIR => volatile("the pod is replaced"),
         "overlay" | "fuse.fuse-overlayfs" => {
             volatile("the container is replaced, or when a device with a read-only overlay restarts")
         }
@@ -45,9 +54,11 @@ fn check_type(kind: &str) -> Finding {
 /// Returns the type of the innermost mount that contains `path`. Of several at one mount point, the last is visible.
 fn file_system_type<'a>(mounts: &'a str, path: &Path) -> Option<&'a str> {
     let containing = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(1);
+        let mut fields = line.split(' ').skip(3);
+        let root = fields.next()?;
         let mount_point = fields.next()?.replace("\\040", " ");
-        let kind = fields.next()?;
+        let kind = fields.skip_while(|field| *field != "-").nth(1)?;
+        let kind = if root.contains("/kubernetes.io~empty-dir/") { EMPTY_DIR } else { kind };
         path.starts_with(&mount_point).then_some((mount_point.len(), kind))
     });
     containing.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
@@ -96,6 +107,24 @@ pub(super) fn allocated_bytes(metadata: &fs::Metadata) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mount_table_tells_a_volume_from_the_disks_of_a_pod() {
+        let mounts = "\
+            900 800 0:70 / / rw,relatime master:290 - overlay overlay rw,lowerdir=/snapshots/1/fs\n\
+            901 900 8:1 /var/lib/kubelet/pods/5e/volumes/kubernetes.io~empty-dir/cache /cache rw - ext4 /dev/sda1 rw\n\
+            902 901 8:16 / /cache/my\\040volume rw shared:1 master:2 - xfs /dev/sdb rw\n\
+            903 900 0:71 / /memory rw - tmpfs tmpfs rw\n";
+        for (path, kind, is_volatile) in [
+            ("/app/data", "overlay", true),
+            ("/cache/store", "emptyDir", true),
+            ("/cache/my volume/store", "xfs", false),
+            ("/memory", "tmpfs", true),
+        ] {
+            assert_eq!(file_system_type(mounts, path.as_ref()), Some(kind));
+            assert_eq!(check_type(kind).severity == Severity::Warning, is_volatile, "{kind}");
+        }
+    }
 
     #[test]
     fn overlay_warning_names_containers_and_devices() {

@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::operator::workers::POLL_INTERVAL;
+use crate::flow::execution::rebuild::Log;
+use crate::operator::workers::{LogReader, POLL_INTERVAL};
 use crate::operator::{OpenBreaker, Operator, Report};
 use crate::worker::Shared;
 use crate::worker_duties::history::Recorder;
@@ -47,6 +48,9 @@ impl Status {
             + summary.conflict
             + summary.dead_lettered_without_run
             + summary.rejected_before_claim;
+        let reader =
+            |log: &dyn Log| LogReader { consumer: log.consumer().to_owned(), logs: flow.replay.read_logs() };
+        report.reader = flow.log.as_deref().map(reader).filter(|reader| !reader.logs.is_empty());
         self.recorder.sample(&*flow.clock);
     }
 }

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
 use crate::health::IssueKind;
+use crate::message::origin::Origin;
 use crate::process_state::origins::StoredFeeds;
 use crate::store::positions::LogPosition;
 use crate::store::system_tables::Table;
 use crate::store::timed::TimedStore;
-use crate::worker::start_check::{LogSource, Stage, keeps_records};
+use crate::worker::start_check::{LogSource, Stage, check_queue, keeps_records};
 use crate::worker::{Shared, Worker};
 
 /// How long an old and a new replica can both count as consumers, including the session timeout of a killed replica.
@@ -86,6 +86,25 @@ impl Deployment {
     #[must_use]
     pub fn new(worker: &Worker) -> Self {
         Self { worker: Arc::downgrade(&worker.shared), has_others_since: Mutex::default() }
+    }
+
+    /// Creates the handle of a `worker` that has not started yet, and whose adapter calls
+    /// [`admits_queue`](Self::admits_queue). That check replaces the warning about a new scope.
+    #[must_use]
+    pub fn for_queue(worker: &Worker) -> Self {
+        let deployment = Self::new(worker);
+        let flow = &worker.shared.flow;
+        if deployment.enforced_records().is_some() {
+            flow.client.store.local().origins().add_intended(flow.identifier.scope.as_str());
+        }
+        deployment
+    }
+
+    /// Returns whether the consumer may subscribe to `queue`. If not, its worker is stopping.
+    pub async fn admits_queue(&self, queue: &str, origin: &Origin) -> bool {
+        let Some(shared) = self.recording_worker() else { return true };
+        check_queue(&shared, queue, origin).await;
+        !shared.closing.is_raised()
     }
 
     fn worker(&self) -> Option<Arc<Shared>> {
@@ -219,16 +238,13 @@ impl Deployment {
         let mut since = self.has_others_since.lock().unwrap_or_else(PoisonError::into_inner);
         *since = has_others.then(|| since.unwrap_or(now));
         let is_lasting = since.is_some_and(|since| now.saturating_sub(since) >= ROLLOUT);
-        if is_lasting && flow.mode.get().is_enforced() && !flow.client.store.capabilities().shared {
-            shared.unshared_store_warning.call_once(|| {
-                let found = format!(
-                    "{source:?} has other consumers, but this store is local to one process, so a duplicate that \
-                     reaches another process runs again"
-                );
-                let fix = "run one replica, or use a shared store such as PostgreSQL or Redis";
-                log_finding!(Finding::warning("replicas", found, fix));
-            });
-        }
+        let is_unshared = flow.mode.get().is_enforced() && !flow.client.store.capabilities().shared;
+        shared.health.issue(IssueKind::Replicas).set_degraded((is_lasting && is_unshared).then(|| {
+            format!(
+                "{source:?} has other consumers, but this store is local to one process, so a duplicate that reaches \
+                 another process runs again: run one replica, or use a shared store such as PostgreSQL or Redis"
+            )
+        }));
         tracing::trace!(has_others, is_lasting, "checked for other consumers");
         is_lasting
     }

@@ -1,5 +1,5 @@
-//! Judges the consumer of a log whose scope the store has never seen. It may be new, but it may also have been renamed,
-//! or have lost its store.
+//! Judges the consumer of a log or queue whose scope the store has never seen. It may be new, but it may also have been
+//! renamed, or have lost its store.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use super::{Stage, store_of};
 use crate::check::hazard::{Hazard, HazardKind};
 use crate::error::StoreError;
 use crate::flow::Flow;
+use crate::message::origin::Origin;
 use crate::operator::{Operator, OperatorError};
 use crate::process_state::hazards::{CheckError, check_confirmed};
 use crate::process_state::origins::StoredFeeds;
@@ -62,8 +63,7 @@ pub struct LogSource {
 
 impl LogSource {
     fn shares_subject(&self, others: &[String]) -> bool {
-        let overlaps = |own: &String| others.iter().any(|other| (self.overlap)(own, other));
-        self.subjects.is_empty() || others.is_empty() || self.subjects.iter().any(overlaps)
+        positions::share_subject(&self.subjects, others, self.overlap)
     }
 }
 
@@ -95,6 +95,12 @@ impl Traces {
             || self.positions.iter().any(|position| position.scope == scope)
             || self.offsets.iter().any(|row| row.scope == scope)
             || self.feeds.has_scope(scope)
+    }
+
+    fn has_queue(&self, scope: &str, queue: &str) -> bool {
+        let mut starts = self.first_starts.iter().filter_map(|row| row.value.as_ref());
+        self.feeds.has_feed(scope, queue)
+            || starts.any(|start| start.scope == scope && start.sources.iter().any(|source| source == queue))
     }
 
     /// Returns the scopes that have consumed messages which `source` would deliver.
@@ -165,6 +171,28 @@ pub(super) async fn check(flow: &Flow, sources: &[LogSource]) -> Result<Stage, C
     Ok(Stage::Passed)
 }
 
+/// Checks a scope that is new on `queue`, even if it has other sources. Unlike a log, a queue delivers each message to
+/// only one of its scopes.
+pub(super) async fn check_queue(flow: &Flow, queue: &str, origin: &Origin) -> Result<Stage, CheckError> {
+    let store = store_of(flow);
+    let scope = flow.identifier.scope.as_str();
+    let traces = Traces::read(&store).await?;
+    if traces.has_queue(scope, queue) {
+        return Ok(Stage::Passed);
+    }
+    let others = traces.feeds.consumers_of_queue(&flow.identifier.scope, queue, origin);
+    let suspects = without_exempt(flow, &store, &traces, others).await?;
+    // Another replica may have had the confirmation since the first read.
+    if !suspects.is_empty() && !Traces::read(&store).await?.has_queue(scope, queue) {
+        let hazard = new_scope_on_queue(scope, queue, &suspects);
+        check_confirmed(flow.client.store.local(), &hazard, flow.clock.wall()).map_err(CheckError::Hazard)?;
+    }
+    CONSUMERS
+        .append(&store, &FirstStart { scope: scope.to_owned(), sources: vec![queue.to_owned()] })
+        .await?;
+    Ok(Stage::Passed)
+}
+
 /// Removes the scopes that this one can't have been renamed from.
 async fn without_exempt(
     flow: &Flow,
@@ -196,12 +224,35 @@ fn names(scopes: &BTreeSet<String>) -> String {
     Vec::from_iter(scopes.iter().map(|scope| format!("{scope:?}"))).join(" and ")
 }
 
-fn new_scope(scope: &str, LogSource { name, .. }: &LogSource, others: &BTreeSet<String>) -> Hazard {
+/// Returns the verb for `others`, and the setting that keeps a renamed consumer's outcomes.
+fn verb_and_setting(others: &BTreeSet<String>) -> (&'static str, String) {
     // With another consumer's scope, this one would skip the messages that the other has handled.
-    let (verb, scope_setting) = match Vec::from_iter(others).as_slice() {
+    match Vec::from_iter(others).as_slice() {
         [previous] => ("has", format!("`.scope({previous:?})`")),
         _ => ("have", "`.scope` to its own previous scope, never to another consumer's,".to_owned()),
-    };
+    }
+}
+
+fn new_scope_on_queue(scope: &str, queue: &str, others: &BTreeSet<String>) -> Hazard {
+    let (verb, scope_setting) = verb_and_setting(others);
+    Hazard {
+        kind: HazardKind::NewScope,
+        name: scope.to_owned(),
+        found: format!(
+            "the scope {scope:?} is new on the queue {queue:?}, which {} {verb} consumed. Scopes \
+             share no outcomes, so a resent message would run again, and the messages that wait in the store would \
+             stay behind",
+            names(others)
+        ),
+        repair: format!(
+            "If you renamed this consumer, set {scope_setting} or restore its name. A second, independent consumer \
+             needs a queue of its own"
+        ),
+    }
+}
+
+fn new_scope(scope: &str, LogSource { name, .. }: &LogSource, others: &BTreeSet<String>) -> Hazard {
+    let (verb, scope_setting) = verb_and_setting(others);
     Hazard {
         kind: HazardKind::NewScope,
         name: scope.to_owned(),
@@ -212,7 +263,8 @@ fn new_scope(scope: &str, LogSource { name, .. }: &LogSource, others: &BTreeSet<
         ),
         repair: format!(
             "If you renamed this consumer or its group, restore its name, or set {scope_setting} and copy the old \
-             position. To rebuild a projection, set `rebuilds`. A second, independent consumer needs the confirmation"
+             position. To rebuild a projection, set `rebuilds`. A second, independent consumer, such as one that you \
+             have split off, needs a scope of its own and the confirmation"
         ),
     }
 }

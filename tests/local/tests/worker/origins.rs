@@ -74,6 +74,25 @@ async fn two_topics_of_one_worker_degrade_it_until_the_keys_of_one_have_expired(
 }
 
 #[tokio::test]
+async fn mixed_origins_clear_a_day_after_a_move() {
+    let clock = ManualClock::new();
+    let settings = settings(&clock, &MemoryDeadLetters::default()).policy(einmal::Policy::default());
+    let mut running = start(store(&clock), succeed, settings, config(Lanes::Partition));
+    for (hours, name, is_reported) in [
+        (0, "orders", false),
+        (1, "mirror", true),
+        (22, "mirror", true),
+        (2, "mirror", false),
+        (9, "orders", true),
+    ] {
+        clock.advance(Duration::from_hours(hours));
+        with_timeout(running.source.push(topic(name)).wait()).await;
+        advance_time(&clock, 2 * SECOND).await;
+        assert_eq!(running.worker.health().has_issue("mixed_origins"), is_reported, "{hours} h, {name}");
+    }
+}
+
+#[tokio::test]
 async fn two_handlers_on_one_store_warn_exactly_if_their_keys_can_collide() {
     let (plain, per_topic) = (Identify::default, || Identify::default().per_topic());
     let (shared, by_position) = (|| plain().shared_across_origins(), || Identify::new([IdSource::Position]));

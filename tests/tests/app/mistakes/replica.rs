@@ -154,7 +154,9 @@ async fn child() {
         loop {
             let health = service.health();
             if last.replace(health.clone()).as_ref() != Some(&health) {
-                eprintln!("health: ready={} issues={}", health.ready, health.reasons.len());
+                let (ready, issues) = (health.ready, health.reasons.len());
+                let needs_confirmation = health.reasons.concat().contains("EINMAL_ACCEPT");
+                eprintln!("health: ready={ready} issues={issues} needs_confirmation={needs_confirmation}");
             }
             tokio::select! {
                 _ = stop.recv() => break,

@@ -6,7 +6,7 @@ use einmal::{DedupKey, DedupStore, MessageId, Scope};
 use einmal_services::wait::until_async;
 
 use super::replica::Choice::{IdHeader, OrderAll, Rebuilds, ReleasedAndIdle, ShortRetention};
-use super::replica::{Broker, Replica, Setup};
+use super::replica::{Broker, Replica, Setup, Store};
 use super::site::Site;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,7 +22,13 @@ fn refused(setup: &Setup, text: &str) -> String {
     let [_, log] = [(); 2].map(|()| {
         let log = Replica::spawn(setup).until_failed();
         assert!(log.contains(text), "{log}");
-        for harm in ["\nhandled ", "ready=true", "waiting for partitions", "created the consumer"] {
+        for harm in [
+            "\nhandled ",
+            "ready=true",
+            "waiting for partitions",
+            "created the consumer",
+            "consuming the queue",
+        ] {
             assert!(!log.contains(harm), "{harm:?} is in {log}");
         }
         log
@@ -50,6 +56,41 @@ pub(super) async fn renamed_consumer(site: &mut Site) {
     confirmed.until("handled 1.");
     confirmed.stop_with(&[]);
     Replica::start(&renamed).stop_with(&[]);
+}
+
+pub(super) async fn renamed_scope_of_a_queue(site: &mut Site) {
+    site.run(&[]).await.stop_with(&[]);
+    let another_queue = Box::pin(Site::new(Broker::RabbitMq, Store::Memory)).await.unwrap();
+    Replica::start(&Setup { store: site.setup.store.clone(), ..another_queue.setup.clone() }).stop_with(&[]);
+
+    let renamed = named(site, &["-2"]);
+    let waiting = site.send().await;
+    refused(
+        &Setup { consumers: another_queue.setup.consumers.clone(), ..site.setup.clone() },
+        "is new on the queue",
+    );
+    let log = refused(&renamed, &format!("`.scope({:?})`", site.setup.name));
+    let mut confirmed = Replica::start(&Setup { accept: confirmation(&log), ..renamed.clone() });
+    confirmed.until(&waiting);
+    confirmed.stop_with(&[]);
+    Replica::start(&renamed).stop_with(&[]);
+    site.run(&[]).await.stop_with(&[]);
+    // A process that also runs the earlier scopes has renamed none of them.
+    Replica::start(&named(site, &["", "-2", "-3"])).stop_with(&[]);
+}
+
+/// A test suite's second run has a new store, and a group that is named after its pod has a new scope at every start.
+pub(super) async fn permanent_confirmations(site: &mut Site) {
+    site.setup.accept = "new-store,new-scope".to_owned();
+    site.run(&[]).await.stop_with(&[]);
+    site.replace_store();
+    let new_store = site.run(&[]).await;
+    assert!(new_store.log().contains(r#"kind="new-store" is_permanent=true"#), "{}", new_store.log());
+    new_store.stop_with(&[]);
+    let mut new_scope = Replica::start(&named(site, &["-pod-1"]));
+    new_scope.until(r#"kind="new-scope" is_permanent=true"#);
+    new_scope.stop_with(&[]);
+    refused(&Setup { accept: "replay".to_owned(), ..site.setup.clone() }, "without a name and a date");
 }
 
 pub(super) async fn rebuild_and_a_later_second_consumer(site: &mut Site) {
@@ -151,7 +192,7 @@ pub(super) async fn lost_position(site: &mut Site) {
         _ => "--deliver 4".to_owned(),
     };
     assert!(log.contains(&offsets), "{log}");
-    stopped.until_health("ready=false");
+    stopped.until_health("needs_confirmation=true");
     stopped.terminate();
     let log = stopped.until_failed();
     assert!(!log.contains("handled "), "{log}");

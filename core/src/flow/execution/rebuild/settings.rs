@@ -132,6 +132,11 @@ pub trait Log: fmt::Debug + Send + Sync {
         true
     }
 
+    /// Returns whether a message can match both filters.
+    fn filters_overlap(&self, _left: &str, _right: &str) -> bool {
+        true
+    }
+
     /// Returns sentences that say how to move the consumer to `positions`.
     fn describe_reset(&self, positions: &[Position]) -> String {
         format!(

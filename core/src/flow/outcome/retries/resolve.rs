@@ -72,7 +72,8 @@ impl StoreSupport {
         Self {
             name: capabilities.name,
             has_ordered_queue: store.queue().is_some_and(|queue| queue.in_order().is_some()),
-            is_persistent: (capabilities.durable || syncs_late) && !disk.is_some_and(|disk| disk.is_volatile),
+            is_persistent: (capabilities.durable || syncs_late)
+                && disk.is_none_or(|disk| disk.volatile_directory.is_none()),
             is_shared: capabilities.shared,
             is_embedded: store.local_state().is_some_and(|local| local.timeline().is_some()),
         }

@@ -108,6 +108,24 @@ async fn scheduled_job_of_a_renamed_queue_is_reported_when_it_is_overdue_by_a_mi
 }
 
 #[tokio::test]
+async fn future_job_of_a_renamed_queue_is_logged_once_after_ten_minutes() {
+    let site = Site::new();
+    for name in ["abandoned", "elsewhere"] {
+        schedule(&site.jobs(name), "a", 60 * MINUTE).await;
+    }
+    // Another process has the worker of this queue.
+    let held = QueueName::new("jobs:elsewhere").unwrap();
+    site.store.queue().unwrap().join_pool(Token::random(), &held, 20 * MINUTE).await.unwrap();
+    let renamed = site.worker(&site.jobs("heir"));
+    site.run_for(9 * MINUTE + 50 * SECOND).await;
+    site.assert_silent("jobs:abandoned");
+    site.run_for(3 * MINUTE).await;
+    assert_eq!(site.count(&["jobs:abandoned", "scheduled", "if the queue was renamed"]), 1);
+    assert_eq!(reasons(&renamed), "");
+    site.assert_silent("jobs:elsewhere");
+}
+
+#[tokio::test]
 async fn process_that_only_enqueues_reports_overdue_jobs_unless_they_are_paused() {
     let site = Site::new();
     schedule(&site.jobs("producer-old"), "a", 3 * MINUTE).await;
