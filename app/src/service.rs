@@ -16,6 +16,8 @@ mod health;
 mod hooks;
 #[cfg(feature = "http")]
 pub(crate) mod http;
+#[cfg(feature = "http")]
+mod last_routes;
 mod logs;
 #[cfg(any(feature = "ops", feature = "metrics-0_25"))]
 mod metrics;

@@ -12,12 +12,13 @@ use axum::middleware::map_response_with_state;
 use axum::response::Response;
 use einmal::{DedupStore, InvalidSetting};
 use futures_util::future::{BoxFuture, join_all};
+use futures_util::{FutureExt, TryFutureExt};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::Service;
 use super::wiring::Wiring;
+use super::{Service, last_routes};
 
 /// Where an HTTP server listens. It is created from an address such as `"0.0.0.0:8080"`, from a [`SocketAddr`], or
 /// from a [`std::net::TcpListener`], whose port a test can read beforehand.
@@ -138,13 +139,20 @@ pub(super) fn add_servers(servers: Vec<(Listen, Router)>, wiring: &mut Wiring) -
     for (listen, router) in servers {
         let (router, drains) = take_mounts(router, wiring);
         let (listener, address) = listen.bind("serve")?;
-        let listener = add_last_server(listener, address, wiring)?;
+        let name = format!("the HTTP server on {address}");
         let stop = wiring.stop_serving.clone();
-        let server = serve_until(listener, router, wiring.stop.clone(), stop.clone());
+        let mut server = match wiring.last_routes.take() {
+            None => serve_until(listener, router, wiring.stop.clone(), stop.clone()).boxed(),
+            Some(last_routes) => {
+                let (router, drained) = last_routes::switch_at(stop.clone(), router, last_routes);
+                let server = serve_until(listener, router, wiring.stop.clone(), wiring.stop_last.clone());
+                wiring.last_parts.push((name.clone(), server.err_into().boxed()));
+                drained.map(Ok).boxed()
+            }
+        };
         let drain = wiring.drain;
-        wiring.add_part(format!("the HTTP server on {address}"), async move {
+        wiring.add_part(name, async move {
             tracing::info!("serving http://{address}");
-            let mut server = std::pin::pin!(server);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => {}
@@ -161,27 +169,6 @@ pub(super) fn add_servers(servers: Vec<(Listen, Router)>, wiring: &mut Wiring) -
         });
     }
     Ok(())
-}
-
-/// Lets a second server take over the socket when the first begins its drain, if some routes must outlast that drain.
-/// The port never closes in between. Returns the listener of the first server.
-fn add_last_server(
-    listener: TcpListener,
-    address: SocketAddr,
-    wiring: &mut Wiring,
-) -> io::Result<TcpListener> {
-    let Some(routes) = wiring.last_routes.take() else { return Ok(listener) };
-    let listener = listener.into_std()?;
-    let same_socket = TcpListener::from_std(listener.try_clone()?)?;
-    let server = serve_until(same_socket, routes, wiring.stop.clone(), wiring.stop_last.clone());
-    let first_has_stopped = wiring.stop_serving.clone().cancelled_owned();
-    let run = async move {
-        first_has_stopped.await;
-        tracing::info!("still storing the webhooks that are never resent, until the store closes");
-        Ok(server.await?)
-    };
-    wiring.last_parts.push((format!("the HTTP server on {address}"), Box::pin(run)));
-    TcpListener::from_std(listener)
 }
 
 /// Serves until `stop`, and then waits for the requests in flight. `stopping` marks the start of the shutdown.

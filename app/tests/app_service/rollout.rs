@@ -157,6 +157,8 @@ async fn port_outlasts_the_drain_only_for_a_webhook_that_is_never_resent() {
                 .shutdown_timeout(Duration::from_secs(600))
         };
         let running = Running::start(service(server).await);
+        // The server accepts connections in order, so it has this one when the slow request begins.
+        let mut unused = TcpStream::connect(address).await.unwrap();
         let in_flight = send(address, "GET /slow", "").await;
         has_begun.cancelled().await;
         running.shutdown.cancel();
@@ -171,15 +173,18 @@ async fn port_outlasts_the_drain_only_for_a_webhook_that_is_never_resent() {
                 assert_eq!(status(line).await, 503, "{line}");
             }
             assert_eq!(status("POST /github").await, 200);
+            unused.write_all(b"POST /github HTTP/1.1\r\nHost: test\r\nid: 2\r\n\r\n").await.unwrap();
+            assert_eq!(response(unused).await.0, 200);
         }
         may_end.cancel();
-        assert_eq!(response(in_flight).await.0, 200);
+        let (status, text) = response(in_flight).await;
+        assert!(status == 200 && text.contains("content-length: 0"), "{text}");
         running.ended().await.unwrap();
         assert!(TcpStream::connect(address).await.is_err());
 
         if stays_open {
             let next = Running::start(service(listener().0).await);
-            until("the stored event to run", || sent.messages().len() == 1).await;
+            until("the stored events to run", || sent.messages().len() == 2).await;
             next.stop().await.unwrap();
         }
     }

@@ -30,7 +30,7 @@ use crate::outcome::{EXPIRED, FailReason, Failed};
 use crate::queue_format::split::load;
 use crate::queue_format::{FOREIGN, StoredDeadLetter, redrive_key, with_ordering_key};
 use crate::store::queue::{AcceptRequest, Listed, MAX_BYTES, QueueName};
-use crate::store::system_tables::encoding_error;
+use crate::store::system_tables::{encoding_error, is_consumer_queue};
 
 /// What a redrive would do now. The counts add up to the size of the selection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -177,7 +177,7 @@ impl<'a> Candidates<'a> {
             return Ok(None);
         };
         load(&self.operator.store, self.queue.as_str(), &mut stored.delivery).await?;
-        Candidate::new(self.operator, &row, stored, &self.options, self.flow).await
+        Candidate::new(self.operator, (&self.queue, &row), stored, &self.options, self.flow).await
     }
 }
 
@@ -185,7 +185,7 @@ impl Candidate {
     /// Chooses the key under which the dead letter in `row` is redriven. Returns `None` if the dead letter has no ID at all.
     pub(super) async fn new(
         operator: &Operator,
-        row: &Listed,
+        (queue, row): (&QueueName, &Listed),
         mut stored: StoredDeadLetter,
         options: &RedriveOptions,
         flow: Option<&Flow>,
@@ -209,6 +209,11 @@ impl Candidate {
         // Its position is in the topic of dead letters, so its original address is unknown.
         if reason == FOREIGN && stored.delivery.position().offset().is_some() {
             stored.delivery = stored.delivery.with_route(Some(bytes::Bytes::new()));
+        }
+        // A dead letter that was made without a worker has no time. Its redrive would look like a message that has never
+        // left the store, and wait for a consumer of its topic again.
+        if is_consumer_queue(queue) && reason != FOREIGN {
+            stored.metadata.last_at.get_or_insert_with(|| operator.now_minus(row.age));
         }
         let (key, key_source, flow) = if as_id.is_none() && stored.metadata.is_operation {
             (own, KeySource::Own, flow)

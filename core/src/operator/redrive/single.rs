@@ -29,7 +29,7 @@ impl Operator {
         F: Future<Output = Result<Vec<AcceptAnswer>, StoreError>>,
     {
         let options = RedriveOptions { as_id, ..RedriveOptions::default() };
-        let Some(mut candidate) = Candidate::new(self, row, stored, &options, None).await? else {
+        let Some(mut candidate) = Candidate::new(self, (queue, row), stored, &options, None).await? else {
             return Ok(false);
         };
         let record = self.call(self.store.get(&candidate.key)).await?;

@@ -166,8 +166,8 @@ fn advice(earlier: &Feed) -> String {
     };
     format!(
         "if you renamed this consumer or its group, {fix} to keep its outcomes. To rebuild a projection, set \
-         `rebuilds`. A second, independent consumer, such as one that you have split off, must keep its own scope, and \
-         confirm its first start on Kafka, NATS or RabbitMQ"
+         `rebuilds`. A second, independent consumer, or one that you have split off, must keep its own scope. It needs a \
+         confirmation only if its start is refused"
     )
 }
 

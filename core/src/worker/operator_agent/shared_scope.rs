@@ -73,8 +73,8 @@ impl OperatorAgent<'_> {
         Ok(readers.find(is_rival).map(|rival| {
             format!(
                 "the consumers {:?} and {:?} both read the same messages under the scope {:?}, so each skips those \
-                 that the other has handled: if they do different work, give each its own scope, and have the skipped \
-                 messages read again. After a rename, stop the old consumer",
+                 that the other has handled: if they do different work, give each its own scope, and compare their effects \
+                 to find the skipped messages. After a rename, stop the old consumer",
                 log.consumer(),
                 rival.consumer,
                 scope.as_str()

@@ -263,8 +263,8 @@ fn new_scope(scope: &str, LogSource { name, .. }: &LogSource, others: &BTreeSet<
         ),
         repair: format!(
             "If you renamed this consumer or its group, restore its name, or set {scope_setting} and copy the old \
-             position. To rebuild a projection, set `rebuilds`. A second, independent consumer, such as one that you \
-             have split off, needs a scope of its own and the confirmation"
+             position. To rebuild a projection, set `rebuilds`. A consumer that you have split off needs its own \
+             scope and a copy of the old position. A second, independent consumer needs the confirmation"
         ),
     }
 }
