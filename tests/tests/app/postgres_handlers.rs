@@ -116,7 +116,10 @@ async fn classified_foreign_key_violation_is_not_retried() {
 #[tokio::test]
 async fn crash_test_rolls_back_a_stored_or_provisional_claim() {
     async fn record(State(insert): State<String>, tx: &mut PgTransaction<'static>) -> sqlx::Result<()> {
-        sqlx::query(&insert).execute(&mut **tx).await.map(drop)
+        sqlx::query(&insert).execute(&mut **tx).await?;
+        // The query does not suspend if the server has responded before this thread reads.
+        tokio::task::yield_now().await;
+        Ok(())
     }
     let Some(database) = Database::new("crash_test_rolls_back_a_stored_or_provisional_claim").await else {
         return;
