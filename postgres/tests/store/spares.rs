@@ -1,22 +1,24 @@
 //! Tests of the connections that pass from a commit to a waiting message, as they do with sqlx.
 
+mod seen;
+
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use einmal::__private::tx_capacity::TxSlot;
 use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, SettleRequest, Transition};
 use einmal::jobs::{Job, Jobs};
 use einmal::worker::Lanes;
-use einmal::{Context, DedupStore, DedupStoreExt, Failure, Idempotent, Reply, TransactionalStore, TxHandler};
+use einmal::{DedupStore, DedupStoreExt, Idempotent, TransactionalStore};
 use einmal_postgres::{Inbox, Isolation, PostgresConfig, PostgresStore, TxPool};
 use einmal_services::wait::{until, until_async, until_yielding};
 use einmal_test_support::logs::Logs;
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
+use self::seen::{Note, TABLES};
 use crate::common::imitations::refusing;
 use crate::common::ledger::{MODES, Sql, run_worker, settings};
 use crate::common::pooler::Pooler;
@@ -24,24 +26,6 @@ use crate::common::proxy::holding;
 use crate::common::{Schema, WAIT_TIMEOUT, claim, connect, dedicated, request, until_row};
 use crate::jobs::run_until_empty;
 
-/// Each handler notes what it sees. At the commit, a trigger notes the time, and runs the row's `at_commit`.
-const TABLES: &str = "CREATE TABLE @.seen (
-        id text, at_commit text DEFAULT 'SELECT', began timestamptz DEFAULT now(),
-        tx int8 DEFAULT txid_current(), level text DEFAULT current_setting('transaction_isolation'),
-        timeouts text[] DEFAULT ARRAY[
-            current_setting('statement_timeout'), current_setting('lock_timeout'),
-            current_setting('idle_in_transaction_session_timeout')
-        ],
-        read_only text DEFAULT current_setting('default_transaction_read_only'), backend int DEFAULT pg_backend_pid()
-    );
-    CREATE TABLE @.commits (id text, at timestamptz DEFAULT clock_timestamp());
-    CREATE FUNCTION @.note_commit() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS $$ BEGIN
-        INSERT INTO @.commits VALUES (NEW.id);
-        EXECUTE NEW.at_commit;
-        RETURN NULL;
-    END $$;
-    CREATE CONSTRAINT TRIGGER note_commit AFTER INSERT ON @.seen INITIALLY DEFERRED
-        FOR EACH ROW EXECUTE FUNCTION @.note_commit()";
 /// The hook `before_acquire` panics when its count has this value.
 const PANICS: usize = usize::MAX;
 const MESSAGES: usize = 200;
@@ -145,20 +129,6 @@ macro_rules! with_sqlx {
 
 with_sqlx!(with_sqlx_0_8, "sqlx-0_8", sqlx);
 with_sqlx!(with_sqlx_0_9, "sqlx-0_9", sqlx_0_9);
-
-/// A handler that notes what it sees. The commit of the message `reload` makes the server reload its settings.
-#[derive(Clone)]
-struct Note(String);
-
-#[async_trait]
-impl<S: TransactionalStore<Tx: Sql>> TxHandler<S> for Note {
-    async fn handle(&self, context: Context, tx: &mut S::Tx) -> Result<Reply, Failure> {
-        let id = context.key().id().as_str();
-        let at_commit = if id == "reload" { "SELECT pg_reload_conf(), pg_sleep(0.02)" } else { "SELECT" };
-        tx.run(format!("INSERT INTO {}.seen VALUES ('{id}', '{at_commit}')", self.0)).await?;
-        Ok(Reply::none())
-    }
-}
 
 /// Creates an inbox, and returns it with the line that it logs after its probe.
 async fn probed<P: Pool>(store: PostgresStore, pool: P) -> (Inbox<P>, String) {
