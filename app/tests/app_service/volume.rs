@@ -51,7 +51,9 @@ fn correct_deployments_and_tests_start_in_a_pod() {
     let has_disk = einmal::store::embedded::check_file_system(on_disk.path()).severity
         != einmal::check::Severity::Warning;
     // The build directory of a container is no volume either.
-    assert_eq!(log(&on_disk, &[POD]).contains("refused: "), !has_disk);
+    let elsewhere = in_memory();
+    let variables = [POD, ("TMPDIR", elsewhere.path().to_str().unwrap())];
+    assert_eq!(log(&on_disk, &variables).contains("refused: "), !has_disk);
     for variables in [&[POD, ("TMPDIR", "/dev/shm")][..], &[POD, ("CARGO_MANIFEST_DIR", "/app")], &[]] {
         let log = log(in_memory(), variables);
         assert!(!log.contains("refused: ") && !log.contains("stay in the store"), "{variables:?}: {log}");
