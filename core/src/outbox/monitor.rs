@@ -428,8 +428,8 @@ impl OutboxMonitor {
             let mut since = before.get(queue).copied().unwrap_or(Some(now));
             // Entries that are not due yet have no age.
             let is_overdue = *oldest >= Some(ORPHANED_AFTER);
-            let patience = if is_overdue { ORPHANED_AFTER } else { ORPHANED_EARLY_AFTER };
-            if since.take_if(|since| now >= *since + patience).is_some()
+            let grace = if is_overdue { ORPHANED_AFTER } else { ORPHANED_EARLY_AFTER };
+            if since.take_if(|since| now >= *since + grace).is_some()
                 && local.is_none_or(|local| local.reported_orphans().insert(queue.clone()))
             {
                 let state = if is_overdue { "waiting" } else { "scheduled" };

@@ -126,7 +126,7 @@ impl Feed {
     }
 
     /// Returns whether a message has come within the last day, given when the feed's last keys expire. The keys of an
-    /// origin that a scope has left stay for weeks, and an issue that lasted as long would hide all others.
+    /// origin that a scope has left stay for the whole retention, and an issue that lasted as long would hide all others.
     pub(super) fn is_active(&self, expires: Duration, now: Duration) -> bool {
         now < expires.saturating_sub(self.lifetime.saturating_sub(ACTIVE_FOR))
     }
