@@ -7,6 +7,7 @@ use einmal::{
 use einmal_postgres::{Inbox, PostgresConfig, PostgresStore, TxPool};
 use einmal_services::Url;
 use einmal_test_support::requests::RequestCounter;
+use einmal_test_support::service::until;
 
 use super::Database;
 
@@ -46,6 +47,13 @@ async fn assert_requests<P: TxPool>(connect: impl AsyncFn(String) -> P, endings:
     let store =
         PostgresStore::migrate_and_connect(PostgresConfig::new(&database.url).unwrap()).await.unwrap();
     let inbox = Inbox::new(store, pool).await.unwrap();
+    // The inbox probes a pool of sqlx on a connection of its own, whose requests would be counted too.
+    if P::__private_can_chain() {
+        until("the probe to close its connection", || {
+            counter.take().iter().any(|request| request.trim() == "X")
+        })
+        .await;
+    }
     let cases = [
         ("plain", InboxMode::SingleWrite),
         ("result", InboxMode::SingleWrite),
