@@ -163,6 +163,7 @@ pub mod __private {
     pub use crate::flow::UnusableMessages;
     pub use crate::flow::claim::stored_content::StoredJob;
     pub use crate::flow::execution::rebuild::{Log, LogBounds, LogProgress};
+    pub use crate::flow::positions::{SavedPosition, StoredPositions};
     pub use crate::flow::reports::ended_tx::{ENDED_TX, NO_SESSION_STATE};
     pub use crate::handler::shared_tx::REFUSED_COMMIT;
     pub use crate::handler::{Effect, UNSERIALIZABLE_RESULT, adapt, is_in_transactional_step, step_row};
@@ -187,7 +188,9 @@ pub mod __private {
     pub use crate::message::format::envelope::has_envelope;
     pub use crate::message::format::event::with_union_branches;
     pub use crate::message::identify::with_id_choices;
-    pub use crate::message::marks::{near_delivery_limit, sharing_missing_key, tombstone_after_gap};
+    pub use crate::message::marks::{
+        near_delivery_limit, settled_before, sharing_missing_key, tombstone_after_gap,
+    };
     pub use crate::message::order_field::string_or_number;
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
     pub use crate::message::payload::form::{form_field, read_form};
@@ -221,6 +224,7 @@ pub mod __private {
     pub use crate::process_state::endpoints::{Endpoint, EndpointReport};
     pub use crate::process_state::hazards::{check_confirmed, confirm};
     pub use crate::process_state::restores::report_database_identity;
+    pub use crate::process_state::server::{ServerId, may_call_server, report_server};
     pub use crate::settings::{
         ask_for_order, clock_of, discard_dead_letters, for_harness, ignore_ordering_key,
         warn_if_offsets_are_needed,

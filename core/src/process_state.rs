@@ -14,6 +14,7 @@
 //! - `origins` detects scopes that receive messages from several sources.
 //! - `hazards` has the operator's confirmations, and the scopes that this process runs.
 //! - `restores` detects a store that was restored from a backup.
+//! - `server` identifies the database server, which a failover replaces.
 
 pub(crate) mod closing;
 pub(crate) mod endpoints;
@@ -27,6 +28,7 @@ mod pacing;
 pub(crate) mod poll;
 pub(crate) mod projection;
 pub(crate) mod restores;
+pub(crate) mod server;
 mod step_durability;
 pub(crate) mod step_sweep;
 mod tracked_store;
@@ -49,6 +51,9 @@ use key_table::Keys;
 use maintenance::Maintenance;
 use origins::Registry;
 pub(crate) use tracked_store::TrackedStore;
+
+/// With `appendfsync everysec`, a write is on disk after this time.
+pub(crate) const SYNC_TIME: Duration = Duration::from_secs(2);
 
 /// The per-process state of a store, such as the keys that this process holds and the task that purges expired
 /// records.
@@ -77,6 +82,7 @@ struct State {
     origins: Registry,
     hazards: Mutex<hazards::Knowledge>,
     restore_check: restores::RestoreCheck,
+    server: server::ServerCell,
     endpoints: endpoints::Endpoints,
     originals: AssertUnwindSafe<originals::Cache>,
     arrivals: Mutex<HashMap<QueueName, Arc<Notify>>>,

@@ -456,7 +456,7 @@ impl Worker {
             () = agent.watch_store() => None,
             () = Box::pin(handover::maintain(shared)) => None,
             never = Box::pin(handover::settle_after_syncs(shared)) => match never {},
-            never = Box::pin(shared.flow.replay.save_periodically(&shared.flow)) => match never {},
+            never = Box::pin(shared.flow.positions.save_periodically(&shared.flow)) => match never {},
         };
         if timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");

@@ -4,10 +4,11 @@
 //! whatever order messages finish. Only *received* messages count, because compaction and transaction markers leave
 //! gaps in a log for which no message ever arrives.
 //!
-//! Invariant: A committed offset never passes an unsettled message, and never goes backwards.
+//! Invariant: A committed offset never passes an unsettled message, and never goes backwards within an epoch.
 //! Tested by `commit_never_passes_an_unsettled_message_or_goes_backwards`.
 
 mod batches;
+pub(crate) mod history;
 pub(crate) mod lag;
 pub(crate) mod ledger;
 mod offloaded;
@@ -23,7 +24,7 @@ pub(crate) struct NextOffset(i64);
 
 impl NextOffset {
     /// Returns the commit that makes `offset` the next message to read.
-    const fn at(offset: i64) -> Self {
+    pub(crate) const fn at(offset: i64) -> Self {
         Self(offset)
     }
 
@@ -58,11 +59,23 @@ pub(crate) struct OffsetTracker {
     floor: Option<NextOffset>,
     /// The commit whose result has not arrived yet.
     in_flight: Option<NextOffset>,
+    /// An offset that must be committed although it is no advance.
+    requested: Option<NextOffset>,
     /// The offsets of the unsettled [tombstones] that follow a gap.
     after_gap: BTreeSet<i64>,
 }
 
 impl OffsetTracker {
+    /// Creates the tracker of a partition whose messages before `offset` are settled.
+    fn starting_at(offset: i64) -> Self {
+        Self { last: Some(offset.saturating_sub(1)), floor: Some(NextOffset::at(offset)), ..Self::default() }
+    }
+
+    /// Returns the settled offsets from the low-water mark on.
+    fn settled_early(&self) -> impl Iterator<Item = i64> {
+        self.received.iter().filter(|(_, is_settled)| *is_settled).map(|(offset, _)| *offset)
+    }
+
     /// Records that `offset` was received.
     pub(crate) fn received(&mut self, offset: i64) -> Received {
         if self.last.is_some_and(|last| offset <= last) {
@@ -135,9 +148,8 @@ impl OffsetTracker {
 
     /// Returns the offset to commit before the partition is released, even if another commit is in flight.
     pub(crate) fn final_commit_due(&self) -> Option<NextOffset> {
-        let low_water_mark =
-            self.low_water_mark().filter(|low_water_mark| Some(*low_water_mark) > self.floor)?;
-        (Some(low_water_mark) > self.in_flight).then_some(low_water_mark)
+        let advanced = self.low_water_mark().filter(|low_water_mark| Some(*low_water_mark) > self.floor);
+        advanced.or(self.requested).filter(|next| Some(*next) > self.in_flight)
     }
 
     /// Records that a commit of `next` is in flight.
@@ -153,6 +165,7 @@ impl OffsetTracker {
     /// Records the result of the commit of `next`. A failed commit is not resent, because the next one is computed
     /// from the current low-water mark. Returns false if a later commit has superseded this one.
     pub(crate) fn committed(&mut self, next: NextOffset, ok: bool) -> bool {
+        self.requested.take_if(|_| ok);
         if ok && self.low_water_mark().is_some_and(|low_water_mark| next <= low_water_mark) {
             self.floor = self.floor.max(Some(next));
         }

@@ -9,14 +9,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::__private::LogSource;
 use einmal::__private::quota::Amount;
+use einmal::__private::{LogSource, StoredPositions};
 use einmal::worker::{Ack, Assignment, Incoming, Refetch, Source};
 use einmal::{Delivery, Position};
 use rdkafka::error::RDKafkaErrorCode;
 use tokio::sync::{Notify, oneshot};
 
 use crate::client::probe;
+use crate::client::store_position::Start;
 use crate::offsets::NextOffset;
 
 /// Identifies a partition. As in Kafka's own clients, variables of this type are named `tp`.
@@ -33,7 +34,7 @@ impl fmt::Display for TopicPartition {
 }
 
 /// Identifies one assignment of one partition to this consumer. A new epoch also begins when the partition's offsets
-/// go backwards. Epoch numbers are never reused, and are unrelated to Kafka's leader epochs.
+/// go backwards, and after a failover of the store. Epoch numbers are never reused, and are unrelated to Kafka's leader epochs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Epoch(pub(crate) u64);
 
@@ -66,6 +67,8 @@ pub(crate) enum Command {
     Metadata { is_reachable: bool, found_topics: Vec<String> },
     /// A partition's committed offset with its metadata if it has one, or an error if the lookup failed.
     LookedUp { tp: Arc<TopicPartition>, epoch: Epoch, result: Result<Option<(i64, String)>, ()> },
+    /// The positions that the store has, for the check of these partitions.
+    Compared(Vec<Start>, Arc<StoredPositions>),
     /// Where the group would start, or `None` if the broker has not responded.
     Surveyed(Option<Vec<LogSource>>),
     /// The ID of the cluster.

@@ -147,7 +147,7 @@ impl KafkaWorker {
         }
         let health = self.worker.health().clone();
         let worker_settings =
-            (self.expectations.clone(), self.worker_config, Arc::new(Deployment::new(&self.worker)));
+            (self.expectations.clone(), self.worker_config, Arc::new(Deployment::for_log(&self.worker)));
         if let Some(password) = self.config.password.clone() {
             let config = self.config.clone();
             let worker = Arc::clone(&self.worker);

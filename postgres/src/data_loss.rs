@@ -123,7 +123,8 @@ impl LossDetector {
         if let Some(key) = lost {
             let problem = format!(
                 "PostgreSQL has lost confirmed outcomes, such as that of {key}, and their IDs run again if they are \
-                 redelivered: follow \"Restoring your database\" in the manual"
+                 redelivered. A Kafka inbox rereads its messages or stops. For any other source, follow \"Restoring your \
+                 database\" in the manual"
             );
             tracing::error!("{problem}");
             self.health.issue(IssueKind::PostgresDataLoss).degrade(problem);

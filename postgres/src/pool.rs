@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use deadpool::Runtime;
 use deadpool::managed::{self, PoolError, QueueMode, TimeoutType};
+use einmal::__private::may_call_server;
 use einmal::StoreErrorKind;
 use einmal::worker::HealthCell;
 use futures_util::FutureExt;
@@ -139,11 +140,16 @@ impl Connections {
     }
 
     pub(crate) async fn for_store(&self) -> Result<PooledSession, CallError> {
-        let client = self.store.get().await.map_err(|error| pool_error(error, "store_connections"))?;
-        match self.sequences.as_ref().filter(|sequences| sequences.is_check_due(&client)) {
-            Some(sequences) => Box::pin(Arc::clone(sequences).check(client, self.timeout + GRACE)).await,
-            None => Ok(client),
+        let mut client = self.store.get().await.map_err(|error| pool_error(error, "store_connections"))?;
+        if let Some(sequences) = self.sequences.as_ref().filter(|sequences| sequences.is_check_due(&client)) {
+            client = Box::pin(Arc::clone(sequences).check(client, self.timeout + GRACE)).await?;
         }
+        if !may_call_server(&client.server.identity) {
+            return Err(CallError::unavailable(
+                "the server has restarted or failed over since this call was prepared",
+            ));
+        }
+        Ok(client)
     }
 
     /// Returns a connection for one call of the store. A caller's timeout can be shorter than the store's, so a

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use einmal::__private::report_server;
+use einmal::store::LocalState;
 use tokio_postgres::{Client, Error};
 
 use crate::durability::COMMIT_LEVEL;
@@ -84,18 +86,36 @@ impl ServerInfo {
 /// The server that was reached last. Connections to any other are discarded, because after a switchover the old primary
 /// may keep its sessions, and claims and commits must not go to different servers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CurrentServer(Arc<Mutex<Arc<str>>>);
+pub(crate) struct CurrentServer(Arc<Mutex<Reached>>);
+
+#[derive(Debug, Default)]
+struct Reached {
+    identity: Arc<str>,
+    /// `None` until the store exists.
+    local: Option<LocalState>,
+}
 
 impl CurrentServer {
-    fn lock(&self) -> MutexGuard<'_, Arc<str>> {
+    fn lock(&self) -> MutexGuard<'_, Reached> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn get(&self) -> Arc<str> {
-        Arc::clone(&self.lock())
+        Arc::clone(&self.lock().identity)
     }
 
     pub(crate) fn set(&self, identity: &Arc<str>) {
-        *self.lock() = Arc::clone(identity);
+        let mut reached = self.lock();
+        reached.identity = Arc::clone(identity);
+        if let Some(local) = &reached.local {
+            report_server(local, identity);
+        }
+    }
+
+    /// Tells the store's users about this server and each later one.
+    pub(crate) fn report_to(&self, local: &LocalState) {
+        let mut reached = self.lock();
+        report_server(local, &reached.identity);
+        reached.local = Some(local.clone());
     }
 }

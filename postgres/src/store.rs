@@ -290,6 +290,7 @@ impl PostgresStore {
     pub async fn connect(config: PostgresConfig) -> Result<Self, StoreError> {
         let mut connections = Box::pin(access::connect(&config)).await.map_err(|failure| failure.error)?;
         let local = LocalState::default();
+        connections.current_server.report_to(&local);
         if connections.read_only_reason.is_none() {
             connections
                 .watch_sequences(&config, local.health().clone())

@@ -383,7 +383,8 @@ fn new_lease(
     {
         message.mark_interrupted();
     }
-    claim.interrupted |= subject.message().is_some_and(Message::was_interrupted);
+    let has_lost_outcome = subject.message().is_some_and(|message| message.delivery.marks().was_settled);
+    claim.interrupted |= has_lost_outcome || subject.message().is_some_and(Message::was_interrupted);
     if let Some(message) = subject.message() {
         plan::set_failure_rules(flow, message, &mut claim);
     }
@@ -393,6 +394,9 @@ fn new_lease(
     let mut lease = Lease::new(&flow.leases, claim, position, queued, provisional, mode, sent_at);
     lease.precedes_handover = subject.message().is_some_and(|message| message.precedes_handover(flow));
     lease.enable_steps(subject.fingerprint());
+    if has_lost_outcome {
+        lease.held.journal.distrust_missing_steps();
+    }
     lease
 }
 

@@ -10,6 +10,8 @@ pub(crate) struct Marks {
     pub(crate) is_near_limit: bool,
     /// See [`tombstone_after_gap`].
     pub(crate) is_tombstone_after_gap: bool,
+    /// See [`settled_before`].
+    pub(crate) was_settled: bool,
 }
 
 /// For adapters: marks a delivery whose source is a single sequence, such as a queue. In an ordered worker, the messages
@@ -31,5 +33,12 @@ pub fn near_delivery_limit(mut delivery: Delivery) -> Delivery {
 #[must_use]
 pub fn tombstone_after_gap(mut delivery: Delivery) -> Delivery {
     delivery.marks_mut().is_tombstone_after_gap = true;
+    delivery
+}
+
+/// For adapters: marks a delivery that was settled before a failover. If it is no duplicate, its writes were lost.
+#[must_use]
+pub fn settled_before(mut delivery: Delivery) -> Delivery {
+    delivery.marks_mut().was_settled = true;
     delivery
 }

@@ -206,7 +206,7 @@ async fn report_rounds(task: &MaintenanceTask, mut rounds: watch::Receiver<()>, 
         if let Some(handle) = task.handle().filter(|handle| has_responded && handle.mode.get().uses_store()) {
             step_sweep.advance(&handle, task.retentions().min().unwrap_or_default());
             let store = TimedStore::new(handle.inner(), clock, CALL_TIMEOUT);
-            task.0.0.restore_check.run(&store).await;
+            task.0.check_for_restore(&store).await;
             reporter.report(&store, ProcessReport { process: task.0.id(), endpoints }).await;
         }
     }

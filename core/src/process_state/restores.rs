@@ -1,9 +1,10 @@
-//! Detects that a store was restored from a backup while no process was using it.
+//! Detects that a store was restored from a backup, or has failed over.
 //!
 //! The store records the identity of its database in itself, so a restored copy contains the identity of the original.
-//! A disk snapshot keeps the identity, and goes unnoticed.
+//! A disk snapshot keeps the identity, and goes unnoticed here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::LocalState;
@@ -17,32 +18,47 @@ type Identity = BTreeMap<String, String>;
 
 const DATABASE: Table<Identity> = Table::new("database");
 
-/// The identity that has not been compared yet.
 #[derive(Default)]
-pub(super) struct RestoreCheck(Mutex<Option<Identity>>);
+pub(super) struct RestoreCheck {
+    /// The identity that has not been compared yet.
+    pending: Mutex<Option<Identity>>,
+    has_compared: AtomicBool,
+    /// The scopes that reread by themselves what a failover has lost.
+    rereading: Mutex<BTreeSet<String>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Has the store's maintenance compare `identity` with the recorded one. A program that only opens the store, such as a
 /// migration, must not use up the warning.
 pub fn report_database_identity(local: &LocalState, identity: Identity) {
-    *local.0.restore_check.pending() = Some(identity);
+    *lock(&local.0.restore_check.pending) = Some(identity);
 }
 
-impl RestoreCheck {
-    fn pending(&self) -> MutexGuard<'_, Option<Identity>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+impl LocalState {
+    pub(crate) fn record_rereading(&self, scope: &str) {
+        lock(&self.0.restore_check.rereading).insert(scope.to_owned());
     }
 
-    pub(super) async fn run(&self, store: &TimedStore) {
-        let Some(current) = self.pending().take() else { return };
-        if compare(store, &current).await.is_err_and(|error| error.is_retryable()) {
-            self.pending().get_or_insert(current);
+    pub(super) async fn check_for_restore(&self, store: &TimedStore) {
+        let RestoreCheck { pending, has_compared, rereading } = &self.0.restore_check;
+        let Some(current) = lock(pending).take() else { return };
+        let scopes = self.scopes();
+        let is_repaired =
+            has_compared.load(Ordering::Relaxed) && !scopes.is_empty() && scopes.is_subset(&lock(rereading));
+        if compare(store, &current, is_repaired).await.is_err_and(|error| error.is_retryable()) {
+            lock(pending).get_or_insert(current);
         } else {
+            has_compared.store(true, Ordering::Relaxed);
             tracing::debug!(identity = ?current, "checked for a restore");
         }
     }
 }
 
-async fn compare(store: &TimedStore, current: &Identity) -> Result<(), StoreError> {
+/// `is_repaired` says that this process has seen the change, and that all its consumers reread.
+async fn compare(store: &TimedStore, current: &Identity, is_repaired: bool) -> Result<(), StoreError> {
     let rows = DATABASE.read(store).await?;
     let previous = rows.last().and_then(|row| row.value.as_ref());
     if previous == Some(current) {
@@ -58,7 +74,11 @@ async fn compare(store: &TimedStore, current: &Identity) -> Result<(), StoreErro
             changed.join(" and ")
         );
         let fix = "in that case, replay those messages as docs/operations/restoring.md describes";
-        log_finding!(Finding::warning("restore", found, fix));
+        if is_repaired {
+            tracing::info!("{found}. This service reads those messages again");
+        } else {
+            log_finding!(Finding::warning("restore", found, fix));
+        }
     }
     // Another try would repeat the warning. If this fails, the next start does.
     if DATABASE.append(store, current).await.is_ok() {

@@ -4,12 +4,14 @@
 //! removes only the rows that it has merged.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::system_tables::Table;
+use super::system_tables::{Row, Table};
 use super::timed::TimedStore;
 use crate::error::StoreError;
+use crate::message::delivery::Position;
 
 const POSITIONS: Table<LogPosition> = Table::new("positions");
 /// Beyond this many rows, the oldest are removed, and a replay of their logs is not stopped.
@@ -53,6 +55,12 @@ impl LogPosition {
         (self.scope.clone(), self.log.clone(), self.subjects.clone())
     }
 
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = Position> {
+        self.offsets
+            .iter()
+            .map(|(partition, offset)| Position::in_log(self.source.as_str(), *partition, *offset))
+    }
+
     fn merge(&mut self, newer: Self) {
         if newer.generation > self.generation {
             *self = newer;
@@ -66,28 +74,38 @@ impl LogPosition {
 
 pub(crate) type Key = (String, String, Vec<String>);
 
-/// Returns each position with the numbers of its rows.
-async fn read_with_rows(store: &TimedStore) -> Result<BTreeMap<Key, (LogPosition, Vec<u64>)>, StoreError> {
+/// A position, merged from its rows.
+#[derive(Debug)]
+pub(crate) struct Merged {
+    pub(crate) position: LogPosition,
+    /// The time since its last write.
+    pub(crate) age: Duration,
+    numbers: Vec<u64>,
+}
+
+pub(crate) async fn read_merged(store: &TimedStore) -> Result<BTreeMap<Key, Merged>, StoreError> {
     let mut all = BTreeMap::new();
-    for row in POSITIONS.read(store).await? {
-        let Some(position) = row.value else { continue };
-        let (merged, numbers) = all.entry(position.key()).or_insert_with(|| (position.clone(), Vec::new()));
-        merged.merge(position);
-        numbers.push(row.number);
+    for Row { number, age, value } in POSITIONS.read(store).await? {
+        let Some(position) = value else { continue };
+        let first = || Merged { position: position.clone(), age, numbers: Vec::new() };
+        let merged = all.entry(position.key()).or_insert_with(first);
+        merged.position.merge(position);
+        merged.age = merged.age.min(age);
+        merged.numbers.push(number);
     }
     Ok(all)
 }
 
 pub(crate) async fn read(store: &TimedStore) -> Result<Vec<LogPosition>, StoreError> {
-    Ok(read_with_rows(store).await?.into_values().map(|(position, _)| position).collect())
+    Ok(read_merged(store).await?.into_values().map(|merged| merged.position).collect())
 }
 
 /// Stores those offsets of `observed` that are beyond the stored ones.
 pub(crate) async fn advance(store: &TimedStore, observed: &[LogPosition]) -> Result<(), StoreError> {
-    let stored = read_with_rows(store).await?;
+    let stored = read_merged(store).await?;
     let mut has_new_log = false;
     for position in observed {
-        let Some((known, numbers)) = stored.get(&position.key()) else {
+        let Some(Merged { position: known, numbers, .. }) = stored.get(&position.key()) else {
             POSITIONS.append(store, position).await?;
             has_new_log = true;
             continue;
@@ -107,7 +125,7 @@ pub(crate) async fn reset(
     store: &TimedStore,
     is_selected: impl Fn(&LogPosition) -> bool,
 ) -> Result<(), StoreError> {
-    for (position, numbers) in read_with_rows(store).await?.into_values() {
+    for Merged { position, numbers, .. } in read_merged(store).await?.into_values() {
         if is_selected(&position) {
             let generation = position.generation.saturating_add(1);
             POSITIONS

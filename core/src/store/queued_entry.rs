@@ -15,6 +15,8 @@ use super::taken_entries::Ticket;
 use super::timed::TimedStore;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
+use crate::process_state::LocalState;
+use crate::process_state::server::ServerId;
 
 /// How often a handler that awaits a cancellation request polls the store.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,6 +38,8 @@ pub(crate) struct EntryRun {
     pub(crate) started_at: OnceLock<Duration>,
     /// Identifies the lane that keeps the order, if one is needed.
     pub(crate) lane: Option<u64>,
+    /// The server from which the entries were taken, if they must not run on another.
+    pub(crate) server: Option<ServerId>,
 }
 
 #[derive(Debug)]
@@ -70,6 +74,12 @@ pub(crate) struct QueuedEntry {
 impl QueuedEntry {
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the entry was taken before a failover. The new server may lack it, or have earlier entries of
+    /// its key again, or another entry with its number.
+    pub(crate) fn is_from_other_server(&self) -> bool {
+        self.run.server.is_some() && self.run.server != self.store.local_state().and_then(LocalState::server)
     }
 
     /// Records that the entry has a slot.

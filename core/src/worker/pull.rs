@@ -204,7 +204,7 @@ fn run(
         consumer.drained.raise();
         rescuing.await.map_err(WorkerError::Panicked)?;
         calling.await.map_err(WorkerError::Panicked)?;
-        consumer.shared.flow.replay.save_at_shutdown(&consumer.shared.flow).await;
+        consumer.shared.flow.positions.save_at_shutdown(&consumer.shared.flow).await;
         leasing.abort();
         let _ = leasing.await;
         if let Some(lease) = consumer.lease.send_replace(None) {

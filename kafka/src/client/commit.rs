@@ -37,7 +37,7 @@ pub(crate) struct OffsetCommit {
     pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) next: NextOffset,
-    /// The commit metadata, which names the ID of the topic that the offset belongs to.
+    /// The commit metadata, which names the ID of the offset's topic, and the position that the store has saved.
     pub(crate) metadata: Option<String>,
     /// Cancelled when this assignment of the partition has ended. The offset must not be committed after that.
     pub(crate) ended: CancellationToken,

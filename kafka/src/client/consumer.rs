@@ -11,6 +11,7 @@ use einmal::__private::Deployment;
 use einmal::__private::quota::Amount;
 use einmal::worker::{HealthCell, Member, WorkerConfig};
 use futures_util::FutureExt;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::client::lost_offsets::LostOffsets;
@@ -112,6 +113,9 @@ impl KafkaConsumer {
             state.lost_offsets =
                 LostOffsets::start(config, Arc::clone(&deployment), &threads, &state.stopped);
             state.deployment = deployment;
+            state.positions.reader = Handle::try_current().ok().map(|runtime| (runtime, commands.clone()));
+            state.positions.starts_at_beginning =
+                !config.resets_to_end() && !config.requires_committed_offset();
         }
         state.topics =
             topics::watch(config.clone(), expectations, health.clone(), &threads, state.stopped.clone());
@@ -199,7 +203,7 @@ impl Member for KafkaConsumer {
 impl Drop for KafkaConsumer {
     fn drop(&mut self) {
         let _ = self.commands.send(Command::Close(self.close_timeout));
-        if !self.is_closing && tokio::runtime::Handle::try_current().is_ok() {
+        if !self.is_closing && Handle::try_current().is_ok() {
             self.threads.join_before_exit();
         }
     }

@@ -106,8 +106,11 @@ impl ConsumerState {
             } else {
                 leaderless.push(tp.clone());
             }
-            // The next maintenance ends this state, unless it waits for the brief check for lost offsets.
-            let is_looked_up = matches!(partition.start, StartCheck::Checked | StartCheck::Found(None));
+            // The next maintenance ends this state, unless it waits for the store, which is reported elsewhere.
+            let is_looked_up = matches!(
+                partition.start,
+                StartCheck::Checked | StartCheck::Found(None) | StartCheck::Comparing
+            );
             let throttled = partition_stats.filter(|partition_stats| self.throttles.delays(partition_stats));
             let problem = if !is_looked_up && !partition.is_new() {
                 Some("its committed offset can't be checked")

@@ -36,6 +36,8 @@ const MAX_POLLS_PER_TURN: usize = 256;
 const SEEK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client that is being replaced may take to give up its assignment.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a closing consumer waits for the store to save its last position, so that the last commit can name it.
+const LAST_SAVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a static member keeps polling after its revocation. The client sends `LeaveGroup` shortly after the
 /// revocation, but only if it is not being closed by then.
 const STATIC_LEAVE_GRACE: Duration = Duration::from_millis(500);
@@ -138,6 +140,7 @@ impl<'a> Poller<'a> {
 
     fn check_start_offsets(&self, now: Duration) {
         let mut state = self.consumer.context().state();
+        state.check_failover();
         for tp in state.check_start_offsets(now) {
             // This fails until the client has started to fetch the partition.
             match self.consumer.seek(&tp.topic, tp.partition, Offset::Beginning, SEEK_TIMEOUT) {
@@ -145,6 +148,7 @@ impl<'a> Poller<'a> {
                 Err(error) => tracing::debug!(%error, "{tp} can't be rewound yet"),
             }
         }
+        state.finish_rewind();
     }
 
     /// Receives messages from the client while there is capacity. Returns true if more may be available.
@@ -377,15 +381,18 @@ impl<'a> Poller<'a> {
         self.consumer.context().state().ledger.iter_mut().for_each(Partition::allow_commit_now);
         // Reserve part of the time for leaving the group, even if commits keep failing.
         let commit_by = now() + close_by.saturating_sub(now()).mul_f64(0.6);
+        let name_by = commit_by.min(now() + LAST_SAVE_TIMEOUT);
         loop {
             self.consumer.context().state().process_commands(Duration::ZERO);
+            let awaits_save =
+                now() < name_by && self.consumer.context().state().deployment.is_saving_positions();
             self.commit();
             let uncommitted =
                 self.consumer.context().state().ledger.iter().filter(|p| p.has_uncommitted()).count();
-            if uncommitted == 0 {
+            if uncommitted == 0 && !awaits_save {
                 break;
             }
-            if now() >= commit_by {
+            if uncommitted > 0 && now() >= commit_by {
                 tracing::warn!(
                     partitions = uncommitted,
                     "settled offsets could not be committed during shutdown; their messages will be redelivered and \

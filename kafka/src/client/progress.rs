@@ -1,7 +1,7 @@
 //! Reads the committed offsets of the group that a rebuild replaces, and whether it has members.
 
 use async_trait::async_trait;
-use einmal::__private::{Log, LogBounds, LogProgress};
+use einmal::__private::{Log, LogBounds, LogProgress, shell_word};
 use einmal::Position;
 use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::error::{KafkaError as ClientError, KafkaResult, RDKafkaErrorCode as Code};
@@ -39,11 +39,14 @@ impl Log for KafkaLog {
 
     fn describe_reset(&self, positions: &[Position]) -> String {
         let line = |at: &Position| Some(format!("{},{},{}", at.source(), at.partition()?, at.offset()?));
+        let brokers = self.0.client.get("bootstrap.servers").unwrap_or("BROKERS");
         format!(
-            "The group's offsets were lost or reset. To restore them, stop all its consumers, and run `printf '%s\\n' \
-             {} > offsets.csv` and `kafka-consumer-groups.sh --bootstrap-server BROKERS --group GROUP --reset-offsets \
-             --from-file offsets.csv --execute`",
-            Vec::from_iter(positions.iter().filter_map(line)).join(" ")
+            "To move the group's offsets to the store's position, stop all its consumers, and run `printf '%s\\n' {} \
+             > offsets.csv && kafka-consumer-groups.sh --bootstrap-server {} --group {} --reset-offsets --from-file \
+             offsets.csv --execute`",
+            Vec::from_iter(positions.iter().filter_map(line)).join(" "),
+            shell_word(brokers),
+            shell_word(self.0.group())
         )
     }
 

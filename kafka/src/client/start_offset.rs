@@ -1,12 +1,14 @@
 //! Validates the committed offset of a newly assigned partition before any of its messages is dispatched.
 //!
-//! The offset may belong to a deleted topic of the same name: see `topic_ids`.
+//! The offset may belong to a deleted topic of the same name: see `topic_ids`. It may also be ahead of the store: see
+//! `store_position`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::client::commit::CommitJob;
 use crate::client::state::{ConsumerState, RestartReason, now};
+use crate::client::store_position::Start;
 use crate::offsets::partition::StartCheck;
 use crate::source::{Epoch, TopicPartition};
 
@@ -40,6 +42,7 @@ impl ConsumerState {
     pub(crate) fn check_start_offsets(&mut self, now: Duration) -> Vec<Arc<TopicPartition>> {
         let mut lookups = Vec::new();
         let mut rewinds = Vec::new();
+        let mut starts = Vec::new();
         for partition in self.ledger.iter_mut() {
             let topic = &*partition.tp.topic;
             // The client logs the topic's ID before the first message arrives, unless the broker has no topic IDs.
@@ -50,15 +53,24 @@ impl ConsumerState {
                     StartCheck::LookingUp
                 }
                 StartCheck::Found(None) if self.lost_offsets.is_checking(topic, now) => continue,
-                StartCheck::Found(metadata) if can_compare() => {
-                    if metadata.as_deref().is_some_and(|metadata| self.topic_ids.id_in(metadata).is_some()) {
-                        self.log_check.expects_topic_ids = true;
-                    }
-                    match self.topic_ids.must_rewind(topic, metadata.as_deref()) {
-                        true => StartCheck::Rewind { retry_at: now },
-                        false => StartCheck::Checked,
+                StartCheck::Found(found) if can_compare() => {
+                    let metadata = found.as_ref().map(|(_, metadata)| metadata.as_str());
+                    let own = metadata.and_then(|metadata| self.topic_ids.read(metadata));
+                    self.log_check.expects_topic_ids |= own.is_some();
+                    if self.topic_ids.must_rewind(topic, metadata) {
+                        StartCheck::Rewind { retry_at: now }
+                    } else {
+                        starts.push(Start {
+                            tp: partition.tp.clone(),
+                            epoch: partition.epoch,
+                            committed: found.as_ref().map(|(offset, _)| *offset),
+                            own_log: own.map(|(_, log)| log.to_owned()),
+                            named: own.and_then(|(named, _)| named),
+                        });
+                        StartCheck::Comparing
                     }
                 }
+                StartCheck::Committing if !partition.has_uncommitted() => StartCheck::Checked,
                 StartCheck::Rewind { retry_at } if now >= *retry_at => {
                     rewinds.push(partition.tp.clone());
                     StartCheck::Rewind { retry_at: now + RETRY_AFTER }
@@ -69,6 +81,7 @@ impl ConsumerState {
         if let Some(committer) = self.committer.as_ref().filter(|_| !lookups.is_empty()) {
             let _ = committer.send(CommitJob::LookUp(lookups));
         }
+        self.compare_with_store(starts);
         rewinds
     }
 
@@ -79,11 +92,7 @@ impl ConsumerState {
         epoch: Epoch,
         result: Result<Option<(i64, String)>, ()>,
     ) {
-        if let Ok(Some((offset, metadata))) = &result {
-            self.observe_position(tp, *offset, metadata);
-        }
         let offset = result.as_ref().ok().and_then(|found| Some(found.as_ref()?.0));
-        let result = result.map(|found| found.map(|(_, metadata)| metadata));
         if let Some(partition) = self.ledger.live(tp, epoch) {
             let cluster = self.topic_ids.cluster.as_deref();
             match &result {
@@ -94,13 +103,6 @@ impl ConsumerState {
             partition.set_start_offset(offset);
             partition.start =
                 result.map_or(StartCheck::Unchecked { retry_at: now() + RETRY_AFTER }, StartCheck::Found);
-        }
-    }
-
-    /// Reports a committed offset, if its metadata shows which topic it belongs to.
-    pub(crate) fn observe_position(&self, tp: &TopicPartition, next: i64, metadata: &str) {
-        if let Some(id) = self.topic_ids.id_in(metadata) {
-            self.deployment.observe_commit(&tp.topic, id, &[], tp.partition, next);
         }
     }
 

@@ -16,6 +16,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::{CommitJob, OffsetCommit};
+use crate::client::failover::Failover;
 use crate::client::health::ClientHealth;
 use crate::client::log_check::LogCheck;
 use crate::client::lost_offsets::LostOffsets;
@@ -24,6 +25,7 @@ use crate::client::metadata::{self, MetadataRequest};
 use crate::client::probe;
 use crate::client::resets::Reset;
 use crate::client::stalls::Stalls;
+use crate::client::store_position::StorePositions;
 use crate::client::subscription::SubscriptionCheck;
 use crate::client::survey::PendingJoin;
 use crate::client::throttles::Throttles;
@@ -105,6 +107,8 @@ pub(crate) struct ConsumerState {
     pub(crate) pending_join: Option<PendingJoin>,
     pub(crate) topic_ids: TopicIds,
     pub(crate) lost_offsets: LostOffsets,
+    pub(crate) positions: StorePositions,
+    pub(crate) failover: Failover,
     pub(crate) log_check: LogCheck,
     /// Set when the client must be replaced.
     pub(crate) restart: Option<RestartReason>,
@@ -155,6 +159,8 @@ impl ConsumerState {
             topic_ids: TopicIds::new(config.requires_committed_offset()),
             pending_join: None,
             lost_offsets: LostOffsets::default(),
+            positions: StorePositions::default(),
+            failover: Failover::default(),
             log_check: LogCheck::new(protocol::is_consumer(&config.client)),
             restart: None,
             health,
@@ -181,8 +187,8 @@ impl ConsumerState {
                 Command::Offloaded(reference) => self.ledger.offloaded(&reference),
                 Command::Refetch(reference, reply) => self.ledger.refetch(&reference, reply),
                 Command::Committed { tp, epoch, next, metadata, error } => {
-                    if let Some(metadata) = metadata.filter(|_| error.is_none()) {
-                        self.observe_position(&tp, next.get(), &metadata);
+                    if error.is_none() {
+                        self.record_commit(&tp, epoch, next.get(), metadata.as_deref());
                     }
                     self.committed(&tp, epoch, next, error);
                 }
@@ -197,6 +203,7 @@ impl ConsumerState {
                         .for_each(|topic| self.client_health.observe_topic_exists(topic, now()));
                 }
                 Command::LookedUp { tp, epoch, result } => self.looked_up(&tp, epoch, result),
+                Command::Compared(starts, stored) => self.compared(starts, &stored),
                 Command::Cluster(cluster) => self.topic_ids.cluster = Some(cluster),
                 Command::Probed(response) => self.probed(response),
                 Command::CapacityFreed | Command::Poll => {}
@@ -214,7 +221,7 @@ impl ConsumerState {
 
     /// Moves waiting messages to the delivery queue, as far as there is capacity.
     pub(crate) fn dispatch(&mut self) {
-        if !self.stopping && self.restart.is_none() {
+        if !self.stopping && self.restart.is_none() && self.failover.rewinds_for.is_none() {
             self.queue.fill(|capacity| self.ledger.dispatch(capacity));
         }
     }
@@ -233,7 +240,7 @@ impl ConsumerState {
     }
 
     /// Stops dispatching `partitions`, and waits up to the drain timeout for their deliveries in flight.
-    fn drain(&mut self, partitions: &PartitionList) {
+    pub(crate) fn drain(&mut self, partitions: &PartitionList) {
         let drain_deadline = now().saturating_add(self.limits.drain);
         let until = self.close_by.map_or(drain_deadline, |close_by| close_by.min(drain_deadline));
         self.stop_dispatch(partitions);
@@ -304,6 +311,7 @@ impl ConsumerState {
 
     /// Sends the commits that are due to the commit thread.
     pub(crate) fn commit(&mut self) {
+        self.name_saved_positions();
         let due = self.ledger.commit(now(), self.limits.commit_every);
         self.send(due);
     }
@@ -338,7 +346,7 @@ impl ConsumerState {
 
     fn send(&mut self, mut due: Vec<OffsetCommit>) {
         for entry in &mut due {
-            entry.metadata = self.topic_ids.metadata(&entry.tp.topic);
+            entry.metadata = self.topic_ids.metadata(&entry.tp.topic, self.position_for(entry));
         }
         if let Some(committer) = self.committer.as_ref().filter(|_| !due.is_empty()) {
             let _ = committer.send(CommitJob::Commit(due));

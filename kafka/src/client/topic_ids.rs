@@ -4,8 +4,13 @@
 //! behaviour would make the group skip the start of the new topic. rdkafka has no call that returns a topic ID, but
 //! librdkafka logs every change before it fetches with the new ID. Each commit carries the ID in its metadata, so
 //! that the next owner of a partition recognizes an offset that belongs to a deleted topic.
+//!
+//! The metadata is `einmal:<position>:<cluster>:<topic ID>`, or the same without a [position](NamedPosition). 0.2.0 reads
+//! the longer form as a commit from another cluster, whose offset is valid.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use crate::client::named_position::NamedPosition;
 
 /// The `debug` context in which librdkafka logs a new topic ID.
 pub(crate) const DEBUG_CONTEXT: &str = "topic";
@@ -58,18 +63,31 @@ impl TopicIds {
         self.current.contains_key(topic)
     }
 
-    fn prefix(&self) -> Option<String> {
-        Some(format!("{METADATA_PREFIX}{}:", self.cluster.as_ref()?))
+    pub(crate) fn id(&self, topic: &str) -> Option<&str> {
+        self.current.get(topic).map(String::as_str)
     }
 
     /// Returns the metadata for a commit to this topic.
-    pub(crate) fn metadata(&self, topic: &str) -> Option<String> {
-        Some(self.prefix().filter(|_| self.accepts_metadata)? + self.current.get(topic)?)
+    pub(crate) fn metadata(&self, topic: &str, named: Option<NamedPosition>) -> Option<String> {
+        let cluster = self.cluster.as_ref().filter(|_| self.accepts_metadata)?;
+        let position = named.map(|named| format!("{named}:")).unwrap_or_default();
+        Some(format!("{METADATA_PREFIX}{position}{cluster}:{}", self.id(topic)?))
     }
 
-    /// Returns the topic ID in the metadata of an offset that was committed in this cluster.
+    /// Returns the position and the topic ID in the metadata of an offset that was committed in this cluster.
+    pub(crate) fn read<'a>(&self, metadata: &'a str) -> Option<(Option<NamedPosition>, &'a str)> {
+        let fields = metadata.strip_prefix(METADATA_PREFIX)?;
+        let id_in = |rest: &'a str| rest.strip_prefix(self.cluster.as_deref()?)?.strip_prefix(':');
+        if let Some(id) = id_in(fields) {
+            return Some((None, id));
+        }
+        let (position, rest) = fields.split_once(':')?;
+        Some((NamedPosition::parse(position), id_in(rest)?))
+    }
+
+    /// Returns only the topic ID of [`read`](Self::read).
     pub(crate) fn id_in<'a>(&self, metadata: &'a str) -> Option<&'a str> {
-        metadata.strip_prefix(&self.prefix()?)
+        self.read(metadata).map(|(_, id)| id)
     }
 
     /// Returns whether a partition must be read from its start, given the metadata of its committed offset, if any.
@@ -97,10 +115,25 @@ mod tests {
     }
 
     #[test]
+    fn named_position_stands_where_0_2_0_ignores_it() {
+        let mut ids = TopicIds { cluster: Some("c".to_owned()), ..TopicIds::new(false) };
+        ids.observe("t", "id");
+        for position in ["0.21", "1f.0@9c"] {
+            let named = NamedPosition::parse(position);
+            let metadata = ids.metadata("t", named).unwrap();
+            assert_eq!(metadata, format!("einmal:{position}:c:id"));
+            assert_eq!(ids.read(&metadata), Some((named, "id")));
+        }
+        assert_eq!(ids.read("einmal:0.21:mirror:id"), None);
+        assert_eq!(ids.read("einmal:future:c:id"), Some((None, "id")));
+        assert!(ids.must_rewind("t", Some("einmal:0.21:c:older")));
+    }
+
+    #[test]
     fn only_an_offset_of_a_deleted_topic_in_the_same_cluster_is_discarded() {
         let mut ids = TopicIds { cluster: Some("c".to_owned()), ..TopicIds::new(false) };
         assert!(!ids.observe("t", "old") && !ids.observe("t", "old"));
-        assert_eq!(ids.metadata("t").as_deref(), Some("einmal:c:old"));
+        assert_eq!(ids.metadata("t", None).as_deref(), Some("einmal:c:old"));
         for valid in [None, Some(""), Some("foreign"), Some("einmal:c:old"), Some("einmal:mirror:other")] {
             assert!(!ids.must_rewind("t", valid), "{valid:?}");
         }

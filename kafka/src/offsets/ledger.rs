@@ -85,6 +85,31 @@ impl Ledger {
         self.update_partition(topic, partition, |partition| partition.set_paused(paused));
     }
 
+    /// Like [`restart_epoch`](Self::restart_epoch), but retains the history, and reads from `offset` if there is one.
+    pub(crate) fn restart_at(&mut self, tp: &TopicPartition, offset: Option<i64>, start: StartCheck) {
+        let Some(history) = self.update_partition(&tp.topic, tp.partition, Partition::take_history) else {
+            return;
+        };
+        self.restart_epoch(&tp.topic, tp.partition, start);
+        self.update_partition(&tp.topic, tp.partition, |partition| {
+            partition.history = history;
+            offset.inspect(|offset| partition.start_at(*offset));
+        });
+    }
+
+    /// Reads the partition again from `offset`. If that is below the `committed` one, it is committed first.
+    pub(crate) fn reread(&mut self, tp: &TopicPartition, offset: i64, committed: Option<i64>) {
+        self.restart_at(tp, Some(offset), StartCheck::Committing);
+        self.update_partition(&tp.topic, tp.partition, |partition| {
+            partition.history.go_back_to(offset);
+            partition.history.record_settled(committed.unwrap_or(0), []);
+            if Some(offset) < committed {
+                partition.history.unnamed = None;
+                partition.request_commit(offset);
+            }
+        });
+    }
+
     /// Ends the partition's epoch. Settling its deliveries in flight no longer has any effect.
     pub(crate) fn end(&mut self, topic: &str, partition: i32) {
         let Some(topic_partitions) = self.partitions.get_mut(topic) else { return };

@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::__private::quota::Amount;
-use einmal::__private::tombstone_after_gap;
+use einmal::__private::{settled_before, tombstone_after_gap};
 use einmal::Delivery;
 use einmal::worker::Incoming;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::OffsetCommit;
+use crate::offsets::history::History;
 use crate::offsets::lag::{Lag, LagSample};
 use crate::offsets::offloaded::Offloaded;
 use crate::offsets::tombstones::Predecessor;
@@ -44,6 +45,7 @@ pub(crate) struct Partition {
     pub(crate) epoch: Epoch,
     pub(crate) start: StartCheck,
     pub(crate) lag: Lag,
+    pub(crate) history: History,
     pub(super) offloaded: Offloaded,
     /// The lowest offset that the client can return next.
     position: i64,
@@ -82,8 +84,8 @@ pub(crate) struct Partition {
     failing_since: Option<Duration>,
 }
 
-/// The progress of the check that the committed offset belongs to the current topic. No message is dispatched before
-/// the check is complete.
+/// The progress of the check that the committed offset belongs to the current topic, and that the store is not
+/// behind it. No message is dispatched before the check is complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum StartCheck {
     /// The committed offset must be looked up, at `retry_at` or later.
@@ -91,12 +93,16 @@ pub(crate) enum StartCheck {
         retry_at: Duration,
     },
     LookingUp,
-    /// The lookup has returned the metadata of the committed offset, or `None` if the group has no offset.
-    Found(Option<String>),
+    /// The lookup has returned the committed offset and its metadata, or `None` if the group has no offset.
+    Found(Option<(i64, String)>),
     /// The offset belongs to a deleted topic, so the client must seek to the start, at `retry_at` or later.
     Rewind {
         retry_at: Duration,
     },
+    /// The store's position is being read.
+    Comparing,
+    /// The partition is read again from an earlier offset, once the broker has confirmed that one.
+    Committing,
     Checked,
 }
 
@@ -119,6 +125,7 @@ impl Partition {
             epoch,
             start,
             lag: Lag::default(),
+            history: History::default(),
             offloaded: Offloaded::default(),
             position: 0,
             must_seek: false,
@@ -157,12 +164,13 @@ impl Partition {
         if offset < self.position {
             return Err(delivery);
         }
+        self.history.first.get_or_insert(offset);
         self.record_deleted(self.position..offset);
         self.position = offset.saturating_add(1);
         let expected = (!self.is_new()).then(|| self.tracker.end());
         if self.tracker.received(offset) == Received::Backwards {
             self.next_seek_at = now + SEEK_INTERVAL;
-            let delivery = self.with_gap_mark(offset, delivery);
+            let delivery = self.with_marks(offset, delivery);
             self.offloaded.receive(offset, delivery);
             return Ok(());
         }
@@ -180,7 +188,38 @@ impl Partition {
         self.predecessor.committed = committed;
     }
 
-    fn with_gap_mark(&self, offset: i64, delivery: Delivery) -> Delivery {
+    /// Returns the offset of the first unsettled message, unless nothing has been received.
+    pub(crate) fn first_unsettled(&self) -> Option<i64> {
+        self.tracker.low_water_mark().map(NextOffset::get)
+    }
+
+    /// Returns the first offset that has not been received.
+    pub(crate) fn end(&self) -> i64 {
+        self.tracker.end()
+    }
+
+    /// Takes the history for the next epoch.
+    pub(super) fn take_history(&mut self) -> History {
+        let mut history = std::mem::take(&mut self.history);
+        if self.start == StartCheck::Checked {
+            history.record_settled(self.first_unsettled().unwrap_or(0), self.tracker.settled_early());
+        }
+        history
+    }
+
+    /// Makes a new epoch begin at `offset`, wherever the client is.
+    pub(super) fn start_at(&mut self, offset: i64) {
+        self.tracker = OffsetTracker::starting_at(offset);
+        (self.position, self.must_seek) = (offset, true);
+    }
+
+    /// Has `offset` committed, unless a later one is due.
+    pub(crate) const fn request_commit(&mut self, offset: i64) {
+        self.tracker.requested = Some(NextOffset::at(offset));
+    }
+
+    fn with_marks(&self, offset: i64, delivery: Delivery) -> Delivery {
+        let delivery = if self.history.was_settled(offset) { settled_before(delivery) } else { delivery };
         let is_after_gap = self.tracker.is_after_gap(offset) || self.predecessor.starts_with_gap(offset);
         if is_after_gap { tombstone_after_gap(delivery) } else { delivery }
     }
@@ -196,7 +235,7 @@ impl Partition {
 
     /// Records that the worker has dropped the content of a delivery.
     pub(crate) fn offload(&mut self, offset: i64) {
-        let content = self.held.remove(&offset).map(|delivery| self.with_gap_mark(offset, delivery));
+        let content = self.held.remove(&offset).map(|delivery| self.with_marks(offset, delivery));
         if let Some(delivery) = &content {
             self.in_flight = self.in_flight - Amount::of_one(delivery.size());
         }
@@ -293,7 +332,7 @@ impl Partition {
             return None;
         }
         let (offset, _) = self.waiting.pop_front()?;
-        let delivery = self.with_gap_mark(offset, self.held.get(&offset)?.clone());
+        let delivery = self.with_marks(offset, self.held.get(&offset)?.clone());
         let size = delivery.size();
         self.waiting_bytes = self.waiting_bytes.saturating_sub(size);
         self.add_in_flight(size, now);
@@ -378,6 +417,7 @@ impl Partition {
     }
 
     pub(crate) fn measure_lag(&mut self, statistics: &rdkafka::statistics::Partition) -> LagSample {
+        self.history.log_start = statistics.lo_offset;
         self.record_deleted(0..statistics.lo_offset);
         self.lag.measure(statistics, &self.tracker, self.paused)
     }

@@ -17,6 +17,7 @@ mod http_nested;
 mod http_on_redis;
 mod job_patterns;
 mod key_fairness;
+mod lost_writes;
 mod mistakes;
 mod operating;
 mod optional_calls;

@@ -20,6 +20,7 @@ use async_trait::async_trait;
 use super::{expiry, recover};
 use crate::activity::Wait;
 use crate::cancellation::Stop;
+use crate::clock::timeout;
 use crate::flow::admission::control::Reservation;
 use crate::flow::disposition::Unsettled;
 use crate::flow::{AttemptError, Flow, IsolationPermit, Lease};
@@ -84,6 +85,10 @@ impl<'a> StartGate<'a> {
         contexts: &[Context],
         inherited: Option<TxSlot>,
     ) -> Result<Option<TxSlot>, Hold> {
+        if let Err(hold) = self.check_server(contexts) {
+            Box::pin(self.wait_for_drain()).await;
+            return Err(hold);
+        }
         let first = contexts.first().filter(|_| handler.uses_transactions());
         self.partition = first.and_then(|first| {
             self.flow.tx.share.partition(first.delivery().position(), self.lease.is_queued())
@@ -106,6 +111,13 @@ impl<'a> StartGate<'a> {
         let delayed = self.delay(self.reservation.delay).await;
         delayed.and_then(|()| self.check_expiry(contexts)).inspect_err(|_| self.cancel())?;
         Ok(slot)
+    }
+
+    /// Keeps a message that a failover holds back from claiming again and again until its adapter notices.
+    async fn wait_for_drain(&self) {
+        if let Starter::Worker(closing) = self.starter {
+            timeout(&*self.flow.clock, RECHECK_INTERVAL, closing.requested()).await;
+        }
     }
 
     /// Returns whether the commit that frees a slot may begin this run's transaction. Nothing must be left to wait for.
@@ -185,6 +197,10 @@ impl<'a> StartGate<'a> {
 impl TxGate for StartGate<'_> {
     fn holds_back(&self) -> bool {
         self.starter.holds_back(self.flow, self.lease)
+    }
+
+    fn check_server(&self, contexts: &[Context]) -> Result<(), Hold> {
+        self.flow.failover.check(self.flow, contexts)
     }
 
     fn check_expiry(&self, contexts: &[Context]) -> Result<(), Hold> {

@@ -192,9 +192,11 @@ impl<'a> Call<'a> {
         self.state() == Some(StepState::Started)
     }
 
-    /// Like [`was_interrupted`](Self::was_interrupted), but includes a doubt from when the step was repeatable.
+    /// Like [`was_interrupted`](Self::was_interrupted), but includes a doubt from when the step was repeatable, and a
+    /// start that a failover has lost.
     pub(super) fn may_have_happened(&self) -> bool {
-        self.was_interrupted() || (!self.is_done() && self.known_doubt().is_some())
+        let may_be_lost = self.steps.journal().lock().may_lack_entries;
+        self.was_interrupted() || (!self.is_done() && (may_be_lost || self.known_doubt().is_some()))
     }
 
     /// Returns what an interrupted step has stored with its start.

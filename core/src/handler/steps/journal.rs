@@ -37,6 +37,8 @@ pub(super) struct State {
     pub(super) reading: Option<Arc<tokio::sync::Mutex<()>>>,
     /// `None` until the steps have been read.
     pub(super) entries: Option<BTreeMap<String, Entry>>,
+    /// Whether a failover may have lost the entries of steps that have run.
+    pub(super) may_lack_entries: bool,
     pub(super) revision: u32,
     pub(super) doubts: Option<Box<Doubts>>,
     pub(super) run: RunState,
@@ -108,6 +110,11 @@ impl Journal {
         let mut state = self.lock();
         (state.lease, state.fingerprint) = (Some((Arc::downgrade(leases), index)), fingerprint);
         state.claimed_at = leases.client.clock.monotonic();
+    }
+
+    /// Records that any step without a result may have had its effect.
+    pub(crate) fn distrust_missing_steps(&self) {
+        self.lock().may_lack_entries = true;
     }
 
     pub(crate) fn fingerprint(&self) -> Option<Fingerprint> {

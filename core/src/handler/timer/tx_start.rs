@@ -34,6 +34,9 @@ pub(crate) trait TxGate: Sync {
     /// Returns whether a pause or an open breaker holds the message back.
     fn holds_back(&self) -> bool;
 
+    /// Checks that no failover has put lost messages before these.
+    fn check_server(&self, contexts: &[Context]) -> Result<(), Hold>;
+
     /// Applies the policy for expired messages.
     fn check_expiry(&self, contexts: &[Context]) -> Result<(), Hold>;
 
@@ -142,9 +145,11 @@ impl<'a> AttemptTimer<'a> {
         Ok(())
     }
 
-    /// Holds back a message that was paused or has expired while it waited. A handler that has started may finish.
+    /// Holds back a message that was paused or has expired while it waited. Only a failover also holds back a
+    /// handler that has started.
     fn check_after_wait(&self, contexts: &[Context], has_transaction: bool) -> Result<(), Hold> {
         let Some(gate) = self.tx_start.gate else { return Ok(()) };
+        gate.check_server(contexts)?;
         if self.has_started() {
             return Ok(());
         }

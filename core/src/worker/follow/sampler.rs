@@ -69,7 +69,10 @@ impl Sampler {
 
     /// Returns the pass that covers a job that was due by `due_at`.
     pub(super) fn pass_for(&self, due_at: Duration) -> Option<Pass> {
-        self.state().passes.covering(due_at)
+        let flow = &self.consumer.flow;
+        // The offsets that an earlier sample has seen may belong to messages that a failover has lost.
+        let valid_since = flow.failover.offsets_valid_since(flow)?;
+        self.state().passes.covering(due_at.max(valid_since))
     }
 
     /// Asks for such a pass, for a job that this worker expects to see again within `unseen_for`.
@@ -101,7 +104,7 @@ impl Sampler {
     }
 
     fn needs_pass(&self) -> bool {
-        self.demand().is_some_and(|demand| self.state().passes.covering(demand.latest_due_at).is_none())
+        self.demand().is_some_and(|demand| self.pass_for(demand.latest_due_at).is_none())
     }
 
     /// Runs until it is dropped, and notifies `passed` of each pass.

@@ -12,7 +12,7 @@ use crate::clock::timeout;
 use crate::error::{StoreError, timeout_error};
 use crate::flow::placeholder_claim;
 use crate::message::id::{DedupKey, MessageId};
-use crate::worker::{Source, Summary, Worker, WorkerError};
+use crate::worker::{Shared, Source, Summary, Worker, WorkerError};
 
 /// An adapter's consumer, such as a member of a Kafka consumer group. The worker tells it when to stop delivering and
 /// when to close.
@@ -31,6 +31,30 @@ pub trait Member: Send {
     async fn close(self) -> Result<(), Self::Error>;
 }
 
+impl Shared {
+    /// See [`Worker::check_store`].
+    pub(in crate::worker) async fn check_writes(&self) -> Result<(), StoreError> {
+        let flow = &self.flow;
+        if !flow.mode.get().is_enforced() {
+            return Ok(());
+        }
+        let key = DedupKey::new(flow.identifier.scope.clone(), MessageId::internal("einmal-store-check"));
+        let claim = placeholder_claim(flow, key, Fence::new(1));
+        let limit = claim.rules.lease / 3;
+        let start = flow.client.store.settle_many(vec![SettleRequest {
+            claim,
+            verb: Transition::Started,
+            group: None,
+        }]);
+        let results = timeout(&*flow.clock, limit, start).await.ok_or_else(|| timeout_error(limit))?;
+        match results.into_iter().find_map(Result::err) {
+            Some(error) if error.is_fatal() || error.is_retryable() => Err(error),
+            // Any other error concerns only this key.
+            _ => Ok(()),
+        }
+    }
+}
+
 impl Worker {
     /// Checks that the store lets this worker process messages. Use it in an adapter whose broker limits how often a
     /// message is delivered. It always succeeds outside [`Enforce`](crate::Mode::Enforce), where a store outage stops
@@ -42,25 +66,11 @@ impl Worker {
     /// # Errors
     /// When the store is unavailable. An error that is [fatal](StoreError::is_fatal) also stops the worker.
     pub async fn check_store(&self) -> Result<(), StoreError> {
-        let flow = &self.shared.flow;
-        if !flow.mode.get().is_enforced() {
-            return Ok(());
-        }
-        let key = DedupKey::new(flow.identifier.scope.clone(), MessageId::internal("einmal-store-check"));
-        let claim = placeholder_claim(flow, key, Fence::new(1));
-        let limit = claim.rules.lease / 3;
-        let start =
-            self.store().settle_many(vec![SettleRequest { claim, verb: Transition::Started, group: None }]);
-        let results = timeout(&*flow.clock, limit, start).await.ok_or_else(|| timeout_error(limit))?;
-        match results.into_iter().find_map(Result::err) {
-            Some(error) if error.is_fatal() => {
+        self.shared.check_writes().await.inspect_err(|error| {
+            if error.is_fatal() {
                 self.fail(error.clone());
-                Err(error)
             }
-            Some(error) if error.is_retryable() => Err(error),
-            // Any other error concerns only this key.
-            _ => Ok(()),
-        }
+        })
     }
 
     /// Processes the deliveries that `member` provides through `source`, until `shutdown` is cancelled or the source
@@ -95,8 +105,13 @@ impl Worker {
             }
         };
         let worker_result = worker_result.unwrap_or_else(|error| Err(WorkerError::Panicked(error)));
-        let closed = member.close().await;
-        Box::pin(self.flow().replay.save_at_shutdown(self.flow())).await;
+        let flow = self.flow();
+        let closed = tokio::select! {
+            biased;
+            closed = member.close() => closed,
+            never = Box::pin(flow.positions.save_while_closing(flow)) => match never {},
+        };
+        Box::pin(flow.positions.save_at_shutdown(flow)).await;
         match (worker_result, closed) {
             (Ok(summary), Ok(())) => Ok(summary),
             (Ok(_), Err(close_error)) => Err(close_error.into()),

@@ -58,7 +58,7 @@ impl OperatorAgent<'_> {
     ) -> Result<Option<String>, StoreError> {
         let flow = &self.shared.flow;
         let scope = &flow.identifier.scope;
-        let own_logs = flow.replay.read_logs();
+        let own_logs = flow.positions.read_logs();
         let is_shared = |other: &ReadLog| {
             let overlap = |left: &str, right: &str| log.filters_overlap(left, right);
             own_logs

@@ -48,8 +48,10 @@ impl Status {
             + summary.conflict
             + summary.dead_lettered_without_run
             + summary.rejected_before_claim;
-        let reader =
-            |log: &dyn Log| LogReader { consumer: log.consumer().to_owned(), logs: flow.replay.read_logs() };
+        let reader = |log: &dyn Log| LogReader {
+            consumer: log.consumer().to_owned(),
+            logs: flow.positions.read_logs(),
+        };
         report.reader = flow.log.as_deref().map(reader).filter(|reader| !reader.logs.is_empty());
         self.recorder.sample(&*flow.clock);
     }

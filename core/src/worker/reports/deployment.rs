@@ -1,6 +1,8 @@
 //! Compares what an adapter sees at its broker with the worker's store, to detect a deleted queue, lost offsets, and
 //! replicas that don't share their store. It also connects the adapter to the checks that can stop the worker.
 
+mod data_loss;
+
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -203,14 +205,16 @@ impl Deployment {
 
     /// Reports the ID of the log that the topic or stream `source` has now. Call it before any of its messages runs.
     pub fn observe_log(&self, source: &str, log: &str) {
-        self.recording_worker().inspect(|shared| shared.flow.replay.observe_log(source, log));
+        if let Some(shared) = self.recording_worker() {
+            shared.flow.replay.log_ids().insert(source.to_owned(), log.to_owned());
+        }
     }
 
     /// Reports that the broker has confirmed `next` as the first unsettled offset of a partition of `log`. `subjects` are
     /// the consumer's filters.
     pub fn observe_commit(&self, source: &str, log: &str, subjects: &[&str], partition: i32, next: i64) {
         let Some(shared) = self.recording_worker() else { return };
-        shared.flow.replay.observe_commit(LogPosition {
+        shared.flow.positions.observe_commit(LogPosition {
             scope: shared.flow.identifier.scope.to_string(),
             source: source.to_owned(),
             log: log.to_owned(),
@@ -226,7 +230,7 @@ impl Deployment {
     /// When the store fails.
     pub async fn reset_position(&self, log: &str) -> Result<(), StoreError> {
         let Some(shared) = self.recording_worker() else { return Ok(()) };
-        shared.flow.replay.reset(&shared.flow, log).await
+        shared.flow.positions.reset(&shared.flow, log).await
     }
 
     /// Reports whether other consumers receive some of the messages of `source`. Returns whether that has lasted for

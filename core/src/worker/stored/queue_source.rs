@@ -39,6 +39,7 @@ use crate::message::delivery::Delivery;
 use crate::message::id::Scope;
 use crate::outbox::FillLevel;
 use crate::policy::Backoff;
+use crate::process_state::server::ServerId;
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{QueueName, Shard};
 use crate::store::taken_entries::TakenEntries;
@@ -199,6 +200,11 @@ impl<'a> QueueSource<'a> {
         let mut demand = Demand::new(self.shared, taken);
         let mut share = Share::new(self.shared, taken);
         while !worker.is_closed() {
+            if self.awaits_rewind() {
+                store.clock.sleep(POLL_BACKOFF.max).await;
+                continue;
+            }
+            let server = self.required_server();
             let is_pooled = taken.is_pooled();
             // Reserving the whole channel waits until the worker has received the previous batch.
             let permits = timeout(&*store.clock, SWEEP_INTERVAL, worker.reserve_many(MAX_BATCH))
@@ -215,7 +221,7 @@ impl<'a> QueueSource<'a> {
                 demand.record_take(began);
             }
             let batch = match (batch, self.gate) {
-                (Ok(Some(batch)), Some(gate)) => Box::pin(self.hold_back(gate, batch)).await,
+                (Ok(Some(batch)), Some(gate)) => Box::pin(self.hold_back(gate, batch, server)).await,
                 (batch, _) => batch,
             };
             let Some(batch) = batch.transpose() else { continue };
@@ -227,7 +233,8 @@ impl<'a> QueueSource<'a> {
             };
             poll_after =
                 if batch.groups.is_empty() { POLL_BACKOFF.after(poll_after) } else { POLL_BACKOFF.initial };
-            let arrived = batch.groups.into_iter().flat_map(|group| self.decode_group(group, is_pooled));
+            let arrived =
+                batch.groups.into_iter().flat_map(|group| self.decode_group(group, is_pooled, server));
             arrived.zip(permits.into_iter().flatten()).for_each(|(incoming, permit)| permit.send(incoming));
             if batch.more {
                 // Another worker in this process may have a free slot.
@@ -248,6 +255,20 @@ impl<'a> QueueSource<'a> {
             }
         }
         Ok(())
+    }
+
+    fn awaits_rewind(&self) -> bool {
+        let flow = &self.shared.flow;
+        flow.failover.new_server(flow).is_some()
+    }
+
+    /// Returns the server on which the entries of the next take must run, if a failover can put messages before them.
+    fn required_server(&self) -> Option<ServerId> {
+        let flow = &self.shared.flow;
+        match self.gate {
+            Some(_) => flow.client.store.local().server(),
+            None => flow.failover.accepted(),
+        }
     }
 
     async fn wait_for_entries(&self) {

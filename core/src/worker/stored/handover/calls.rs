@@ -13,6 +13,7 @@ use super::{Handovers, ordered_queue};
 use crate::cancellation::Stop;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Flow;
+use crate::process_state::server::on_server;
 use crate::queue_format::split;
 use crate::store::missing_response;
 use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
@@ -123,6 +124,8 @@ impl Handovers {
             let responses = ordered_queue(flow)?.hand_over(requests).await?;
             if responses.len() == count { Ok(responses.into_iter()) } else { Err(missing_response()) }
         };
+        // On a new server, the entry would get ahead of the lost messages of its key.
+        let call = on_server(flow.failover.accepted(), call);
         let mut result = flow.client.call(call, flow.client.call_timeout()).await;
         self.calls.adapt(result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Full));
         for Group { requests, holds_keys, reply } in groups {

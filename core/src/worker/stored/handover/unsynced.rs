@@ -32,6 +32,7 @@ use crate::flow::Flow;
 use crate::flow::disposition::{Settled, Unsettled};
 use crate::health::IssueText;
 use crate::message::delivery::Position;
+use crate::process_state::SYNC_TIME;
 use crate::store::queue::{EntryId, Handover, HandoverKind, HandoverResponse, History};
 use crate::unwind::caught_at;
 use crate::worker::Shared;
@@ -39,9 +40,6 @@ use crate::worker::input::erased::AnyAck;
 use crate::worker::intake::budget::BlockCause;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::reports::summary::FinalResult;
-
-/// With `appendfsync everysec`, a write is on disk after this time.
-const SYNC_TIME: Duration = Duration::from_secs(2);
 
 /// The handovers that may not be on disk yet, and the acks that wait for them. The number of unsettled deliveries that
 /// the source allows limits both.

@@ -50,7 +50,8 @@ impl QueueAck {
     }
 
     fn finish(&self, verdict: Verdict) -> oneshot::Receiver<()> {
-        self.in_flight.finish((self.entry.place, verdict), self.is_pooled || self.in_flight.taken.is_pooled())
+        let is_pooled = self.is_pooled || self.in_flight.taken.is_pooled();
+        self.in_flight.finish((self.entry.place, verdict), is_pooled, self.entry.run.server)
     }
 
     pub(super) fn finish_in_background(self, verdict: Verdict) {
@@ -108,7 +109,7 @@ impl Ack for QueueAck {
 
     async fn return_later(&mut self, delay: Duration) -> bool {
         // A declined entry stays due, and is handed back when this ack is dropped.
-        if self.entry.ticket.is_declined() {
+        if self.entry.ticket.is_declined() || self.entry.is_from_other_server() {
             return true;
         }
         self.record_result(/* has_succeeded */ false);

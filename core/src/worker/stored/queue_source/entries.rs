@@ -16,6 +16,7 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::Identity;
 use crate::message::stand_in::is_stand_in;
+use crate::process_state::server::ServerId;
 use crate::queue_format::DecodedEntry;
 use crate::queue_format::empty_key_order;
 use crate::store::queue::Taken;
@@ -24,11 +25,16 @@ use crate::worker::Assignment;
 use crate::worker::input::erased::ErasedIncoming;
 
 impl QueueSource<'_> {
-    pub(super) fn decode_group(&self, group: Group, is_pooled: bool) -> Vec<ErasedIncoming> {
+    pub(super) fn decode_group(
+        &self,
+        group: Group,
+        is_pooled: bool,
+        server: Option<ServerId>,
+    ) -> Vec<ErasedIncoming> {
         let lane = group.lane;
         let mut arrived = Vec::new();
         for entries in group.runs {
-            let run = Arc::new(EntryRun { lane, ..EntryRun::default() });
+            let run = Arc::new(EntryRun { lane, server, ..EntryRun::default() });
             let count = entries.len();
             for (index, entry) in entries.into_iter().enumerate() {
                 let ends = (index == 0, index + 1 == count);

@@ -7,6 +7,7 @@ use super::runs::Run;
 use super::takers::Batch;
 use crate::error::StoreError;
 use crate::flow::outcome::retries::held_job;
+use crate::process_state::server::ServerId;
 use crate::store::queue::{EntryLocation, Verdict};
 use crate::worker::follow::{Decision, Gate};
 
@@ -42,7 +43,12 @@ impl HeldBack {
 impl QueueSource<'_> {
     /// Returns the part of `batch` that may start. If all of it waits for a source, this waits a while too, and
     /// returns `None`.
-    pub(super) async fn hold_back(&self, gate: &Gate, mut batch: Batch) -> Result<Option<Batch>, StoreError> {
+    pub(super) async fn hold_back(
+        &self,
+        gate: &Gate,
+        mut batch: Batch,
+        server: Option<ServerId>,
+    ) -> Result<Option<Batch>, StoreError> {
         let jobs: Vec<_> = batch.groups.iter().flat_map(|group| &group.runs).flatten().collect();
         let mut decisions = gate.decide(&jobs).await?.into_iter();
         let mut held = HeldBack::default();
@@ -57,7 +63,7 @@ impl QueueSource<'_> {
         if !held.has_surplus {
             return Ok(Some(batch));
         }
-        let has_delayed = self.delay_jobs(held.delayed).await;
+        let has_delayed = self.delay_jobs(held.delayed, server).await;
         self.in_flight.taken.request_hand_back();
         if batch.groups.is_empty() && (held.waits_for_source || !has_delayed) {
             self.hand_back().await?;
@@ -70,14 +76,14 @@ impl QueueSource<'_> {
     }
 
     /// Returns whether the store has delayed any of the jobs. The others are taken again.
-    async fn delay_jobs(&self, delayed: Vec<(EntryLocation, Verdict)>) -> bool {
+    async fn delay_jobs(&self, delayed: Vec<(EntryLocation, Verdict)>, server: Option<ServerId>) -> bool {
         let mut writes = Vec::new();
         let mut delays = Vec::new();
         for (place, verdict) in delayed {
             if let Verdict::Wait { delay, .. } = &verdict {
                 delays.push(*delay);
             }
-            writes.push(self.in_flight.finish((place, verdict), /* is_pooled */ true));
+            writes.push(self.in_flight.finish((place, verdict), /* is_pooled */ true, server));
         }
         let results = join_all(writes).await;
         delays.into_iter().for_each(|delay| self.in_flight.schedule.expect_due(delay));

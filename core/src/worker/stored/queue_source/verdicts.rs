@@ -5,31 +5,40 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::{InFlightEntries, MAX_BATCH, lock};
+use crate::process_state::server::{ServerId, on_server};
 use crate::store::queue::{EntryLocation, Verdict};
 use crate::task;
 
 #[derive(Default)]
 pub(super) struct Verdicts {
-    pending: Vec<((EntryLocation, Verdict), oneshot::Sender<()>)>,
+    pending: Vec<Pending>,
     has_writer: bool,
+}
+
+struct Pending {
+    verdict: (EntryLocation, Verdict),
+    server: Option<ServerId>,
+    applied: oneshot::Sender<()>,
 }
 
 impl InFlightEntries {
     /// Starts to apply `verdict`. The receiver gets a value if the store responds. If the entry is not from the pool, and
-    /// another worker holds its shard by now, it is left to that worker.
+    /// another worker holds its shard by now, it is left to that worker. With a `server`, it is applied only there.
     pub(super) fn finish(
         self: &Arc<Self>,
         verdict: (EntryLocation, Verdict),
         is_pooled: bool,
+        server: Option<ServerId>,
     ) -> oneshot::Receiver<()> {
         let this = Arc::clone(self);
-        let (sender, receiver) = oneshot::channel();
+        let (applied, receiver) = oneshot::channel();
+        let pending = Pending { verdict, server, applied };
         if !is_pooled {
-            task::spawn(async move { this.write(vec![verdict], vec![sender], false).await });
+            task::spawn(async move { this.write(vec![pending], false).await });
             return receiver;
         }
         let mut verdicts = lock(&self.verdicts);
-        verdicts.pending.push((verdict, sender));
+        verdicts.pending.push(pending);
         if !std::mem::replace(&mut verdicts.has_writer, true) {
             task::spawn(this.write_pending());
         }
@@ -38,24 +47,24 @@ impl InFlightEntries {
 
     async fn write_pending(self: Arc<Self>) {
         loop {
-            let (verdicts, senders) = {
+            let batch = {
                 let Verdicts { pending, has_writer } = &mut *lock(&self.verdicts);
-                if pending.is_empty() {
+                let Some(server) = pending.first().map(|first| first.server) else {
                     *has_writer = false;
                     return;
-                }
-                pending.drain(..pending.len().min(MAX_BATCH)).unzip()
+                };
+                let len = pending.iter().take(MAX_BATCH).take_while(|next| next.server == server).count();
+                pending.drain(..len).collect()
             };
-            self.write(verdicts, senders, true).await;
+            self.write(batch, true).await;
         }
     }
 
-    async fn write(
-        &self,
-        verdicts: Vec<(EntryLocation, Verdict)>,
-        senders: Vec<oneshot::Sender<()>>,
-        is_pooled: bool,
-    ) {
+    /// All verdicts of `batch` are for one server.
+    async fn write(&self, batch: Vec<Pending>, is_pooled: bool) {
+        let server = batch.first().and_then(|first| first.server);
+        let (verdicts, senders): (_, Vec<_>) =
+            batch.into_iter().map(|next| (next.verdict, next.applied)).unzip();
         let Self { store, queue, finish_error, .. } = self;
         let finish = async {
             match is_pooled {
@@ -63,7 +72,7 @@ impl InFlightEntries {
                 false => store.queue_store()?.finish(queue, verdicts).await.map(drop),
             }
         };
-        match store.call(finish).await {
+        match store.call(on_server(server, finish)).await {
             Ok(()) => senders.into_iter().for_each(|sender| _ = sender.send(())),
             Err(error) => *lock(finish_error) = Some((store.clock.monotonic(), error)),
         }

@@ -1,0 +1,90 @@
+//! Holds back a consumer's messages from the moment that its store meets another server, until its adapter has rewound.
+//!
+//! The new server may lack the last transactions of the old one. Their messages must run again before any later message
+//! does, whether that comes from the broker or from the store's queue.
+//!
+//! Invariant: After a failover, no message overtakes one whose transaction was lost.
+//! Tested by `closing_never_overtakes_its_lost_bids`.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::Flow;
+use crate::handler::{Context, Hold};
+use crate::process_state::server::{ServerCell, ServerId};
+
+/// How many earlier servers are remembered.
+const MAX_LEFT: usize = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct FailoverGuard {
+    /// The server on which messages may run. It is empty unless the consumer rereads after a failover.
+    accepted: ServerCell,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The servers that the consumer has used before, oldest first.
+    left: VecDeque<ServerId>,
+    /// When the consumer has last finished a rewind.
+    rewound_at: Duration,
+    /// Whether the consumer has stopped, because the store lacks messages that it has committed.
+    has_gap: bool,
+}
+
+impl FailoverGuard {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn accepted(&self) -> Option<ServerId> {
+        self.accepted.get()
+    }
+
+    /// Returns the store's server, if the consumer has yet to rewind for it.
+    pub(crate) fn new_server(&self, flow: &Flow) -> Option<ServerId> {
+        let accepted = self.accepted()?;
+        flow.client.store.local().server().filter(|server| *server != accepted)
+    }
+
+    /// Lets messages run on `server`. The broker has the rewound offsets `at` this time.
+    pub(crate) fn accept(&self, server: ServerId, at: Duration) {
+        let mut state = self.state();
+        state.rewound_at = at;
+        state.left.extend(self.accepted().filter(|previous| *previous != server));
+        if state.left.len() > MAX_LEFT {
+            state.left.pop_front();
+        }
+        self.accepted.set(server);
+    }
+
+    /// Returns whether this process has run messages on `server`.
+    pub(crate) fn has_used(&self, server: ServerId) -> bool {
+        self.accepted() == Some(server) || self.state().left.contains(&server)
+    }
+
+    pub(crate) fn record_gap(&self) {
+        self.state().has_gap = true;
+    }
+
+    /// Returns the time since which the broker's offsets show what the store has, or `None` if they don't now.
+    pub(crate) fn offsets_valid_since(&self, flow: &Flow) -> Option<Duration> {
+        let state = self.state();
+        (!state.has_gap && self.new_server(flow).is_none()).then_some(state.rewound_at)
+    }
+
+    /// Checks that the messages of `contexts` may run on the store's server. Stored messages that may not are handed back.
+    pub(super) fn check(&self, flow: &Flow, contexts: &[Context]) -> Result<(), Hold> {
+        let must_rewind = self.new_server(flow).is_some() && flow.mode.get().is_enforced();
+        let mut may_run = !must_rewind;
+        for entry in contexts.iter().filter_map(|context| context.held().queued.as_ref()) {
+            if must_rewind || entry.is_from_other_server() {
+                entry.run.closing.cancel();
+                may_run = false;
+            }
+        }
+        if may_run { Ok(()) } else { Err(Hold::Readmit) }
+    }
+}

@@ -1,0 +1,228 @@
+//! A running inbox rereads what a failover has lost.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use einmal_services::short_or_long;
+use einmal_test_support::example::until;
+use einmal_tests::kafka::Topic;
+use sqlx::{Connection, PgConnection};
+
+use super::program::{Kind, Program, Replica, runs};
+use super::site::{Site, TEST, event, send};
+
+const PER_SECOND: i32 = 100;
+const AUCTIONS: i32 = 6;
+
+/// Sends payments until `is_done`, and returns their number. Every 97th fails once, and holds its key meanwhile.
+fn send_load(topic: &Topic, is_done: &AtomicBool) -> i32 {
+    let payment =
+        |number| event(if number % 97 == 0 { Kind::Flaky } else { Kind::Booking }, number % 60, number);
+    let mut sent = 0;
+    while !is_done.load(SeqCst) && sent < 600 * PER_SECOND {
+        send(topic, &Vec::from_iter((sent..sent + PER_SECOND / 4).map(payment)));
+        sent += PER_SECOND / 4;
+        std::thread::sleep(Duration::from_millis(250));
+    }
+    sent
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_replicas_survive_failovers_to_a_lagging_standby() {
+    let Some(mut site) = Site::new(Program::Inbox, 6).await else { return };
+    let mut replicas = [(); 3].map(|()| site.spawn());
+    replicas.iter_mut().for_each(|replica| replica.until("partitions are assigned"));
+    let producer = Arc::clone(&site.topic);
+    let is_done = Arc::new(AtomicBool::new(false));
+    let load = std::thread::spawn({
+        let is_done = Arc::clone(&is_done);
+        move || send_load(&producer, &is_done)
+    });
+    let mut lost = 0;
+    for lag_seconds in [1, 5, 0, 2, 4, 0, 3, 5, 1, 2].into_iter().take(short_or_long(4, 10)) {
+        let standby = site.server.standby();
+        let replicated = site.server.count("ledger");
+        let booked = replicated + lag_seconds * PER_SECOND;
+        until("the lag", || site.server.count("ledger") >= booked);
+        site.fail_over(standby);
+        lost += booked - replicated;
+        // Without a lag, the next failover meets the rewind of this one.
+        until("a booking on the new server", || site.server.count("ledger") > replicated);
+    }
+    is_done.store(true, SeqCst);
+    let sent = load.join().unwrap();
+
+    site.until_committed();
+    site.assert_booked(0..sent);
+    let logs = replicas.map(Replica::stop).concat();
+    site.assert_booked(0..sent);
+    assert!(runs(&logs).len() >= (sent + lost) as usize, "the failovers have lost nothing");
+    assert!(!logs.contains("seems to have been rewound"));
+}
+
+/// Each auction gets the bid `amount + account`.
+fn bid(site: &Site, amount: i32) {
+    send(
+        &site.topic,
+        &Vec::from_iter((0..AUCTIONS).map(|auction| event(Kind::Booking, auction, amount + auction))),
+    );
+}
+
+fn close(topic: &Topic) {
+    send(topic, &Vec::from_iter((0..AUCTIONS).map(|auction| event(Kind::Closing, auction, 0))));
+}
+
+#[track_caller]
+fn assert_winners(site: &Site, amount: i32) {
+    until("the winners", || site.server.count("winners") >= AUCTIONS);
+    let expected = Vec::from_iter((0..AUCTIONS).map(|auction| vec![auction, amount + auction]));
+    assert_eq!(site.server.query("SELECT * FROM winners ORDER BY account"), expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closing_never_overtakes_its_lost_bids() {
+    let Some(mut site) = Site::new(Program::Inbox, 3).await else { return };
+    let replica = site.spawn();
+    bid(&site, 100);
+    site.until_committed();
+    let standby = site.server.standby();
+    bid(&site, 200);
+    site.until_committed();
+
+    // The closings are the first messages that reach the new server.
+    site.kill_server();
+    close(&site.topic);
+    standby.promote();
+    site.switch_to(standby);
+    assert_winners(&site, 200);
+    replica.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn following_job_never_overtakes_the_lost_bids_of_another_topic() {
+    let Some(closings) = Topic::for_test(TEST, 1, &[]).await.unwrap() else { return };
+    let Some(mut site) = Site::new(Program::Auctions { closings: closings.name.clone() }, 3).await else {
+        return;
+    };
+    let replica = site.spawn();
+    bid(&site, 100);
+    site.until_committed();
+
+    // The standby gets the due jobs, but not the bids for which they wait.
+    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
+    sqlx::raw_sql("BEGIN; LOCK TABLE ledger IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    bid(&site, 200);
+    close(&closings);
+    until("the jobs", || closings.committed().unwrap() == [AUCTIONS as usize]);
+    let standby = site.server.standby();
+    blocker.close().await.unwrap();
+    assert_winners(&site, 200);
+
+    site.fail_over(standby);
+    assert_winners(&site, 200);
+    replica.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_retry_never_overtakes_a_lost_message_of_its_key() {
+    let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
+    let replica = site.spawn();
+    site.pay(0..1);
+    site.until_committed();
+    let standby = site.server.standby();
+    site.pay(6..7);
+    site.until_committed();
+
+    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
+    sqlx::raw_sql("BEGIN; LOCK TABLE ledger IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    send(&site.topic, &[event(Kind::FailsOnce, 0, 12), event(Kind::Booking, 0, 18)]);
+    site.until_committed();
+    until("the retry", || site.server.count("pg_locks WHERE NOT granted") == 1);
+    site.fail_over(standby);
+    site.assert_booked([0, 6, 12, 18]);
+    replica.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_message_parks_instead_of_repeating_a_step_that_runs_at_most_once() {
+    let Some(mut site) = Site::new(Program::Mailer, 1).await else { return };
+    let mut replica = site.spawn();
+    site.pay(0..1);
+    site.until_committed();
+    let standby = site.server.standby();
+    site.pay(1..2);
+    site.until_committed();
+
+    site.fail_over(standby);
+    site.pay(2..3);
+    replica.until("must not repeat");
+    site.assert_booked([0, 2]);
+    let log = replica.stop();
+    assert_eq!(["mailed 0.", "mailed 1.", "mailed 2."].map(|line| log.matches(line).count()), [1; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_that_starts_after_a_failover_rereads_what_no_commit_has_named() {
+    let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
+    site.book(0..3);
+    let standby = site.server.standby();
+    // The lock holds up the saves of the position.
+    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
+    let mut killed = site.spawn();
+    killed.until("partitions are assigned");
+    sqlx::raw_sql("BEGIN; LOCK TABLE einmal.queue_dead IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    site.pay(3..6);
+    site.until_committed();
+    drop(killed);
+
+    site.fail_over(standby);
+    let replica = site.spawn();
+    site.assert_booked(0..6);
+    assert_eq!(runs(&replica.stop()).len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn position_of_the_old_server_is_not_saved_on_the_new_one() {
+    let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
+    site.book(0..3);
+    let standby = site.server.standby();
+    standby.promote();
+    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
+    let mut replica = site.spawn();
+    replica.until("partitions are assigned");
+    sqlx::raw_sql("BEGIN; LOCK TABLE einmal.queue_dead IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    site.pay(3..6);
+    site.until_committed();
+
+    // The replica is shutting down, so it does not rewind, and it tries to save its position.
+    site.address.set_upstream(format!("127.0.0.1:{}", standby.cluster.port()));
+    replica.terminate();
+    replica.until("shutting down");
+    site.address.cut();
+    replica.until_shut_down();
+    site.switch_to(standby);
+    let replica = site.spawn();
+    site.assert_booked(0..6);
+    replica.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_under_a_running_inbox_stops_it() {
+    let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
+    site.book(0..3);
+    let backup = site.server.standby();
+    site.book(3..6);
+    let replica = site.spawn();
+    site.pay(6..7);
+    site.until_committed();
+
+    site.kill_server();
+    backup.promote();
+    backup.query("UPDATE einmal.queue_dead SET at = at - 3600e6 WHERE queue = 'einmal:positions'");
+    site.switch_to(backup);
+    site.pay(7..8);
+    let log = replica.until_stopped();
+    assert!(log.contains(&format!("{},0,3 ", site.topic.name)));
+    site.assert_booked(0..3);
+}
