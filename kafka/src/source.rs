@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use einmal::__private::quota::Amount;
 use einmal::__private::{LogSource, StoredPositions};
 use einmal::worker::{Ack, Assignment, Incoming, Refetch, Source};
-use einmal::{Delivery, Position};
+use einmal::{Delivery, Position, Settled};
 use rdkafka::error::RDKafkaErrorCode;
 use tokio::sync::{Notify, oneshot};
 
@@ -44,6 +44,14 @@ pub(crate) struct DeliveryRef {
     pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) offset: i64,
+}
+
+/// A delivery that was settled.
+#[derive(Debug)]
+pub(crate) struct Settlement {
+    pub(crate) reference: DeliveryRef,
+    /// Whether the handler has ignored it, which leaves no record.
+    pub(crate) is_ignored: bool,
 }
 
 /// A message to the poll thread.
@@ -94,7 +102,7 @@ pub(crate) struct AckSender(Arc<AckSenderInner>);
 
 #[derive(Debug)]
 struct AckSenderInner {
-    settled: Mutex<Vec<DeliveryRef>>,
+    settled: Mutex<Vec<Settlement>>,
     /// Whether capacity is short, so that offers to offload are accepted.
     is_crowded: AtomicBool,
     commands: Sender<Command>,
@@ -113,7 +121,7 @@ impl AckSender {
         self.0.is_crowded.store(is_crowded, Ordering::Relaxed);
     }
 
-    fn settled(&self) -> MutexGuard<'_, Vec<DeliveryRef>> {
+    fn settled(&self) -> MutexGuard<'_, Vec<Settlement>> {
         self.0.settled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -122,7 +130,7 @@ impl AckSender {
     /// A single settle does not wake the poll thread, because that would cost more than all other work for a message.
     /// The thread polls often enough for its commits, and is woken at [`WAKE_THRESHOLD`] so that a fast worker does
     /// not wait for it.
-    pub(crate) fn take_settled(&self) -> Vec<DeliveryRef> {
+    pub(crate) fn take_settled(&self) -> Vec<Settlement> {
         std::mem::take(&mut *self.settled())
     }
 }
@@ -157,16 +165,26 @@ impl DispatchRound {
     }
 }
 
-impl Ack for KafkaAck {
-    fn settle(mut self) {
+impl KafkaAck {
+    fn report(mut self, is_ignored: bool) {
         let settled = {
             let mut settled = self.round.acks.settled();
-            settled.extend(self.reference.take());
+            settled.extend(self.reference.take().map(|reference| Settlement { reference, is_ignored }));
             settled.len()
         };
         if settled == WAKE_THRESHOLD {
             let _ = self.round.acks.0.commands.send(Command::CapacityFreed);
         }
+    }
+}
+
+impl Ack for KafkaAck {
+    fn settle(self) {
+        self.report(/* is_ignored */ false);
+    }
+
+    fn settle_as(self, settled: &Settled) {
+        self.report(matches!(settled, Settled::Ignored));
     }
 
     fn can_offload(&self) -> bool {
@@ -362,7 +380,8 @@ mod tests {
         drop(incoming(8, &acks));
         assert!(matches!(received.try_recv(), Ok(Command::Dropped(reference)) if reference.offset == 8));
         assert!(received.try_recv().is_err());
-        let settled: Vec<_> = acks.take_settled().into_iter().map(|reference| reference.offset).collect();
+        let settled: Vec<_> =
+            acks.take_settled().into_iter().map(|settled| settled.reference.offset).collect();
         assert_eq!(settled, [7]);
         assert!(acks.take_settled().is_empty());
         // Many settles do wake the thread, because the worker could be waiting for capacity.

@@ -69,6 +69,11 @@ pub enum KafkaWorkerError {
 /// A durable store records the topics for which the group has had an offset. If such a topic has no offset on any
 /// partition, the worker logs one warning. A partition without an offset waits at most five seconds for this check.
 ///
+/// # Lost writes
+/// The metadata also names the last position that the store has saved. The worker stops if a partition is assigned
+/// while the store is behind that position, as after a restore. If all handlers write in the transactions of a
+/// PostgreSQL store, a running worker rereads what a failover may have lost.
+///
 /// # Lag
 /// A second client reads the end offsets every 5 s, which needs one more connection to each leader. With
 /// `read_committed`, the lag is measured up to the first open transaction.
@@ -110,6 +115,7 @@ pub struct KafkaWorker {
     worker: Arc<Worker>,
     expectations: Expectations,
     worker_config: WorkerConfig,
+    deployment: Arc<Deployment>,
 }
 
 impl KafkaWorker {
@@ -146,8 +152,7 @@ impl KafkaWorker {
             return Ok(result?);
         }
         let health = self.worker.health().clone();
-        let worker_settings =
-            (self.expectations.clone(), self.worker_config, Arc::new(Deployment::for_log(&self.worker)));
+        let worker_settings = (self.expectations.clone(), self.worker_config, Arc::clone(&self.deployment));
         if let Some(password) = self.config.password.clone() {
             let config = self.config.clone();
             let worker = Arc::clone(&self.worker);
@@ -241,6 +246,8 @@ impl Adapter for KafkaConfig {
         }
         await_broker(worker.health());
         let expectations = Expectations { outcome_retention: policy.rules().retention, dead_letters };
-        Ok(KafkaWorker { config: self, worker, expectations, worker_config })
+        // This can't wait for the start, because a job worker that follows this one may start first.
+        let deployment = Arc::new(Deployment::for_log(&worker));
+        Ok(KafkaWorker { config: self, worker, expectations, worker_config, deployment })
     }
 }

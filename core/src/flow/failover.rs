@@ -4,7 +4,7 @@
 //! does, whether that comes from the broker or from the store's queue.
 //!
 //! Invariant: After a failover, no message overtakes one whose transaction was lost.
-//! Tested by `closing_never_overtakes_its_lost_bids`.
+//! Tested by `stored_retry_never_overtakes_a_lost_message_of_its_key`.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -28,8 +28,10 @@ pub(crate) struct FailoverGuard {
 struct State {
     /// The servers that the consumer has used before, oldest first.
     left: VecDeque<ServerId>,
-    /// When the consumer has last finished a rewind.
-    rewound_at: Duration,
+    /// Whether the broker's offsets have yet to be checked against the store.
+    are_offsets_unchecked: bool,
+    /// When they were last checked.
+    checked_at: Duration,
     /// Whether the consumer has stopped, because the store lacks messages that it has committed.
     has_gap: bool,
 }
@@ -49,10 +51,9 @@ impl FailoverGuard {
         flow.client.store.local().server().filter(|server| *server != accepted)
     }
 
-    /// Lets messages run on `server`. The broker has the rewound offsets `at` this time.
-    pub(crate) fn accept(&self, server: ServerId, at: Duration) {
+    /// Lets messages run on `server`.
+    pub(crate) fn accept(&self, server: ServerId) {
         let mut state = self.state();
-        state.rewound_at = at;
         state.left.extend(self.accepted().filter(|previous| *previous != server));
         if state.left.len() > MAX_LEFT {
             state.left.pop_front();
@@ -65,6 +66,16 @@ impl FailoverGuard {
         self.accepted() == Some(server) || self.state().left.contains(&server)
     }
 
+    pub(crate) fn doubt_offsets(&self) {
+        self.state().are_offsets_unchecked = true;
+    }
+
+    pub(crate) fn confirm_offsets(&self, now: Duration) {
+        let mut state = self.state();
+        state.are_offsets_unchecked = false;
+        state.checked_at = now;
+    }
+
     pub(crate) fn record_gap(&self) {
         self.state().has_gap = true;
     }
@@ -72,7 +83,8 @@ impl FailoverGuard {
     /// Returns the time since which the broker's offsets show what the store has, or `None` if they don't now.
     pub(crate) fn offsets_valid_since(&self, flow: &Flow) -> Option<Duration> {
         let state = self.state();
-        (!state.has_gap && self.new_server(flow).is_none()).then_some(state.rewound_at)
+        let is_doubted = state.are_offsets_unchecked || state.has_gap || self.new_server(flow).is_some();
+        (!is_doubted).then_some(state.checked_at)
     }
 
     /// Checks that the messages of `contexts` may run on the store's server. Stored messages that may not are handed back.

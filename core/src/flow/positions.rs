@@ -34,8 +34,8 @@ const MAX_REPORTED_LOGS: usize = 32;
 /// The position of one partition in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SavedPosition {
-    /// Offsets are comparable only within one generation. Each embedded store has its own, because replicas that
-    /// don't share a store each know only a part of their group's progress.
+    /// Offsets are comparable only within one generation. Each scope and each embedded store has its own,
+    /// because each knows only its part of a group's progress.
     pub generation: u64,
     /// The first offset that was never committed.
     pub offset: i64,
@@ -46,8 +46,8 @@ pub struct SavedPosition {
 pub struct StoredPositions {
     /// The server that has them, if the consumer rereads after a failover.
     pub server: Option<ServerId>,
-    /// Distinguishes an embedded store from the others.
-    store: u64,
+    /// A hash of the scope and of an embedded store's ID.
+    owner: u64,
     pub(crate) by_log: BTreeMap<String, Merged>,
 }
 
@@ -56,7 +56,7 @@ impl StoredPositions {
     #[must_use]
     pub fn get(&self, log: &str, partition: i32) -> Option<SavedPosition> {
         let position = &self.by_log.get(log)?.position;
-        let generation = self.store ^ u64::from(position.generation);
+        let generation = self.owner ^ u64::from(position.generation);
         Some(SavedPosition { generation, offset: *position.offsets.get(&partition)? })
     }
 
@@ -198,12 +198,13 @@ impl Positions {
 async fn read_stored(flow: &Flow, server: Option<ServerId>) -> Result<StoredPositions, StoreError> {
     let timed = store_of(flow);
     let store = if timed.capabilities().shared { 0 } else { xxh3_64(&timed.store_id(rand::random()).await?) };
+    let owner = store ^ xxh3_64(flow.identifier.scope.as_str().as_bytes());
     let is_own = |Merged { position, .. }: &Merged| {
         position.scope == flow.identifier.scope.as_str() && position.subjects.is_empty()
     };
     let own = positions::read_merged(&timed).await?.into_values().filter(is_own);
     let by_log = own.map(|merged| (merged.position.log.clone(), merged)).collect();
-    Ok(StoredPositions { server, store, by_log })
+    Ok(StoredPositions { server, owner, by_log })
 }
 
 pub(super) fn store_of(flow: &Flow) -> TimedStore {

@@ -1,6 +1,9 @@
-//! What an adapter tells the worker about a delivery's place at its broker. None of it is stored.
+//! What an adapter tells the worker about a delivery's place at its broker. Only [`settled_before`] is stored.
 
 use super::delivery::Delivery;
+
+/// Carries that mark while a message waits in the store.
+const SETTLED_HEADER: &str = "einmal-settled-before";
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Marks {
@@ -41,4 +44,20 @@ pub fn tombstone_after_gap(mut delivery: Delivery) -> Delivery {
 pub fn settled_before(mut delivery: Delivery) -> Delivery {
     delivery.marks_mut().was_settled = true;
     delivery
+}
+
+/// Turns the mark [`settled_before`] into a header, for an entry of the store's queue.
+pub(crate) fn store_settled_mark(delivery: Delivery) -> Delivery {
+    let headers = [delivery.headers(), &[(SETTLED_HEADER.into(), None)]].concat();
+    delivery.with_headers(headers)
+}
+
+/// Reverses [`store_settled_mark`], so that neither the handler nor a dead letter gets the header.
+pub(crate) fn restore_settled_mark(delivery: Delivery) -> Delivery {
+    if delivery.header(SETTLED_HEADER).next().is_none() {
+        return delivery;
+    }
+    let mut headers = delivery.headers().to_vec();
+    headers.retain(|(name, _)| !name.eq_ignore_ascii_case(SETTLED_HEADER));
+    settled_before(delivery.with_headers(headers))
 }

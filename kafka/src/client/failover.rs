@@ -26,8 +26,8 @@ const MAX_LAG: Duration = Duration::from_hours(1);
 pub(crate) struct Failover {
     /// The server for which the partitions are being rewound. Nothing is dispatched meanwhile.
     pub(crate) rewinds_for: Option<ServerId>,
-    /// Whether an assignment has rewound a partition, and the worker has yet to learn that the broker has its offset.
-    has_reread: bool,
+    /// Whether the worker knows that the broker's offsets have been checked against the store.
+    has_confirmed_offsets: bool,
     pub(crate) last_commit_at: Duration,
 }
 
@@ -55,6 +55,7 @@ impl ConsumerState {
         }
         self.deployment.begin_rewind(server);
         self.failover.rewinds_for = Some(server);
+        self.failover.has_confirmed_offsets = false;
     }
 
     fn restart_all(&mut self) {
@@ -95,7 +96,7 @@ impl ConsumerState {
             );
         }
         self.ledger.reread(tp, from, *committed);
-        self.failover.has_reread = true;
+        self.failover.has_confirmed_offsets = false;
     }
 
     /// Lets the worker go on, once the broker has all rewound offsets.
@@ -105,14 +106,16 @@ impl ConsumerState {
             StartCheck::Found(_) => partition.is_new(),
             ref start => *start == StartCheck::Checked,
         };
-        let is_rewinding = self.failover.rewinds_for.is_some() || self.failover.has_reread;
-        if is_rewinding && self.ledger.iter().all(is_done) {
-            self.failover.has_reread = false;
-            if let Some(server) =
-                self.failover.rewinds_for.take().or_else(|| self.deployment.accepted_server())
-            {
-                self.deployment.end_rewind(server);
-            }
+        if self.failover.has_confirmed_offsets || !self.ledger.iter().all(is_done) {
+            return;
+        }
+        if let Some(server) = self.failover.rewinds_for.take() {
+            self.deployment.end_rewind(server);
+        }
+        // A consumer that is still joining has checked nothing.
+        if self.membership.is_steady() || !self.ledger.is_empty() {
+            self.deployment.confirm_offsets();
+            self.failover.has_confirmed_offsets = true;
         }
     }
 }

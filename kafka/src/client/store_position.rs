@@ -63,8 +63,9 @@ impl ConsumerState {
             let Some(partition) = self.ledger.live(&start.tp, start.epoch) else { continue };
             let has_seen_failover = partition.history.doubted_since.is_some();
             if let Some(committed) = start.committed.filter(|_| !has_seen_failover) {
-                // The messages before another tool's offset may have been skipped on purpose.
-                partition.history.raise_floor(if start.own_log.is_some() { 0 } else { committed });
+                // The messages before any other commit may have been skipped on purpose, or have run without records.
+                let names_server = start.named.is_some_and(|named| named.server.is_some());
+                partition.history.raise_floor(if names_server { 0 } else { committed });
             }
             if self.positions.reader.is_some() && (has_seen_failover || start.named.is_some()) {
                 compared.push(start);
@@ -135,7 +136,9 @@ impl ConsumerState {
             position.filter(|position| is_behind || position.age < self.deployment.max_reread_age());
         let in_doubt = owned.history.first_in_doubt(position.map(|position| position.offset));
         let next = owned.first_unsettled().max(start.committed);
-        match in_doubt.filter(|from| Some(*from) < next) {
+        // An earlier reread may not have finished.
+        let unsettled = owned.first_unsettled().filter(|_| owned.history.doubted_since.is_some());
+        match in_doubt.into_iter().chain(unsettled).min().filter(|from| Some(*from) < next) {
             Some(from) => Decision::Reread { from },
             None => Decision::Continue,
         }

@@ -2,7 +2,7 @@
 //!
 //! The history lasts as long as the assignment, through the epochs that failovers begin.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// A failover that has lost more than this is treated as a restore, at which somebody is present.
@@ -28,6 +28,10 @@ pub(crate) struct History {
     /// All messages before this offset were settled in an earlier epoch, and so were `settled_early`.
     settled_before: i64,
     settled_early: BTreeSet<i64>,
+    /// The messages that the handler has ignored, as one bit for each of 64 offsets. There can be millions.
+    ignored: BTreeMap<i64, u64>,
+    /// The offset of the last confirmed commit. During a reread, that is below the last of `commits`.
+    committed: Option<i64>,
 }
 
 /// What the store has of a partition.
@@ -41,8 +45,10 @@ pub(crate) struct Stored {
 impl History {
     /// Records a confirmed commit, and returns whether its offset is another than that of the previous one.
     pub(crate) fn record_commit(&mut self, now: Duration, next: i64) -> bool {
-        if self.commits.back().is_some_and(|(_, last)| *last == next) {
-            return false;
+        let is_new = self.committed.replace(next) != Some(next);
+        // A reread must not make old messages look recent, or the next would read them again until their IDs expire.
+        if self.commits.back().is_some_and(|(_, last)| next <= *last) {
+            return is_new;
         }
         if self.commits.iter().nth_back(1).is_some_and(|(at, _)| now < *at + RESOLUTION) {
             self.commits.pop_back();
@@ -50,6 +56,8 @@ impl History {
         self.commits.push_back((now, next));
         while self.commits.get(1).is_some_and(|(at, _)| *at + MAX_GAP <= now) {
             self.commits.pop_front();
+            let oldest = self.commits.front().map_or(0, |(_, next)| *next);
+            self.ignored = self.ignored.split_off(&(oldest / 64));
         }
         true
     }
@@ -73,9 +81,16 @@ impl History {
         offset < self.settled_before || self.settled_early.contains(&offset)
     }
 
-    /// Forgets the commits after `offset`, from which the partition is read again.
+    pub(super) fn record_ignored(&mut self, offset: i64) {
+        *self.ignored.entry(offset / 64).or_default() |= 1 << offset.rem_euclid(64);
+    }
+
+    pub(super) fn was_ignored(&self, offset: i64) -> bool {
+        self.ignored.get(&(offset / 64)).is_some_and(|bits| bits & (1 << offset.rem_euclid(64)) != 0)
+    }
+
+    /// Records that the partition is read again from `offset`.
     pub(super) fn go_back_to(&mut self, offset: i64) {
-        self.commits.retain(|(_, next)| *next <= offset);
         self.floor = Some(self.floor());
         self.first = Some(self.first.map_or(offset, |first| first.min(offset)));
     }
@@ -96,9 +111,9 @@ impl History {
     pub(crate) fn first_in_doubt(&self, stored: Option<i64>) -> Option<i64> {
         let own = self.doubted_since.and_then(|since| {
             let earlier = self.commits.iter().rfind(|(at, _)| *at <= since);
-            Some(earlier.map(|(_, next)| *next).or(self.first)?.max(self.log_start))
+            earlier.map(|(_, next)| *next).or(self.first)
         });
-        Some(own.into_iter().chain(stored).min()?.max(self.floor()))
+        Some(own.into_iter().chain(stored).min()?.max(self.floor()).max(self.log_start))
     }
 }
 
@@ -130,7 +145,7 @@ mod tests {
         assert_eq!(history.first_in_doubt(None), Some(own));
         assert_eq!(history.first_in_doubt(Some(35_000)), Some(35_000));
         history.log_start = 36_500;
-        assert_eq!(history.first_in_doubt(None), Some(36_500));
+        assert_eq!(history.first_in_doubt(Some(35_000)), Some(36_500));
     }
 
     #[test]
@@ -140,6 +155,25 @@ mod tests {
         history.doubted_since = Some(second(899_940));
         assert_eq!(history.first_in_doubt(None), Some(1030));
         assert!(!history.is_long_gap(Stored { offset: 1030, age: second(900_000) }));
+    }
+
+    #[test]
+    fn reread_does_not_make_old_messages_recent() {
+        let mut history = busy_for(3);
+        history.go_back_to(1000);
+        assert!(history.record_commit(second(3000), 1000) && history.record_commit(second(3001), 1030));
+        history.doubted_since = Some(second(2941));
+        assert_eq!(history.first_in_doubt(None), Some(1030));
+    }
+
+    #[test]
+    fn ignored_messages_are_remembered_for_as_long_as_a_reread_can_reach_them() {
+        let mut history = busy_for(3);
+        [1001, 1063, 90_000].into_iter().for_each(|offset| history.record_ignored(offset));
+        assert_eq!(Vec::from_iter((0..2000).filter(|offset| history.was_ignored(*offset))), [1001, 1063]);
+        history.record_commit(second(1000), 80_000);
+        history.record_commit(second(2000), 90_001);
+        assert!(!history.was_ignored(1001) && history.was_ignored(90_000));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::time::Duration;
 use einmal::__private::BatchNeeds;
 use einmal::__private::quota::{Amount, Quota};
 use einmal::Delivery;
-use einmal::worker::{Incoming, WorkerConfig};
+use einmal::worker::{Ack, Incoming, WorkerConfig};
 use tokio::sync::oneshot;
 
 use crate::client::commit::OffsetCommit;
@@ -21,7 +21,7 @@ use crate::offsets::NextOffset;
 use crate::offsets::batches::PartitionBatches;
 use crate::offsets::partition::{Partition, StartCheck};
 use crate::offsets::sharing::Sharing;
-use crate::source::{AckSender, DeliveryRef, Epoch, KafkaAck, TopicPartition};
+use crate::source::{AckSender, DeliveryRef, Epoch, KafkaAck, Settlement, TopicPartition};
 
 /// A list of topic names and partition numbers.
 pub(crate) type PartitionList = [(String, i32)];
@@ -190,8 +190,18 @@ impl Ledger {
                     continue;
                 }
                 let Some(incoming) = partition.dispatch(*now) else { continue };
-                capacity = capacity - Amount::of_one(incoming.delivery.size());
-                dispatched.push(incoming);
+                // The store would not recognize it, and the handler could now decide otherwise, out of order.
+                if incoming
+                    .delivery
+                    .position()
+                    .offset()
+                    .is_some_and(|offset| partition.history.was_ignored(offset))
+                {
+                    incoming.ack.settle();
+                } else {
+                    capacity = capacity - Amount::of_one(incoming.delivery.size());
+                    dispatched.push(incoming);
+                }
             }
             sharing.take(partition, partition.in_flight() - before.0);
             waiting.changed(before.1, partition.waiting());
@@ -256,8 +266,8 @@ impl Ledger {
 
     /// Records the deliveries that were settled since the last call.
     pub(crate) fn apply_settled(&mut self) {
-        for reference in self.acks.take_settled() {
-            self.settled(&reference);
+        for settlement in self.acks.take_settled() {
+            self.settled(&settlement);
         }
     }
 
@@ -273,9 +283,15 @@ impl Ledger {
         })?
     }
 
-    fn settled(&mut self, reference: &DeliveryRef) {
+    fn settled(&mut self, Settlement { reference, is_ignored }: &Settlement) {
         let now = self.now;
-        if self.update_live(reference, |partition| partition.settled(reference.offset, now)).is_none() {
+        let settle = |partition: &mut Partition| {
+            partition.settled(reference.offset, now);
+            if *is_ignored {
+                partition.history.record_ignored(reference.offset);
+            }
+        };
+        if self.update_live(reference, settle).is_none() {
             metrics::counter!(names::STALE_SETTLES).increment(1);
         }
     }
@@ -393,7 +409,6 @@ impl Ledger {
 #[cfg(test)]
 mod tests {
     use einmal::Position;
-    use einmal::worker::Ack;
 
     use super::*;
 

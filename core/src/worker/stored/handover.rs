@@ -47,6 +47,7 @@ use crate::flow::disposition::{Disposition, Later};
 use crate::flow::outcome::retries::resolve::{AtBroker, Storing};
 use crate::flow::{Flow, Order};
 use crate::message::delivery::Delivery;
+use crate::message::marks::store_settled_mark;
 use crate::queue_format::{StoredDeadLetter, key_order};
 use crate::store::queue::{
     AcceptRequest, Handover, HandoverKind, HandoverResponse, History, InOrderQueue, MAX_BYTES,
@@ -211,7 +212,10 @@ impl Handovers {
         let identity = identity.ok_or(Obstacle::at_broker(AtBroker::Reply))?;
         capacity.map_or(Ok(()), Capacity::check).map_err(Obstacle::Full)?;
         let encode = || {
-            let stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
+            let mut stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
+            if delivery.marks().was_settled {
+                stored = store_settled_mark(stored);
+            }
             StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.key(delivery))
         };
         let entry = (delivery.size() <= MAX_BYTES).then(encode).flatten();

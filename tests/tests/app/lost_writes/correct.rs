@@ -10,8 +10,8 @@ use rdkafka::admin::NewPartitions;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use sqlx::{Connection, PgConnection};
 
-use super::program::{Program, runs};
-use super::site::Site;
+use super::program::{Kind, Program, runs};
+use super::site::{Site, event, send};
 
 const REREADS: &str = "is read again";
 
@@ -19,6 +19,7 @@ const REREADS: &str = "is read again";
 async fn restart_and_switchover_reread_only_duplicates() {
     let Some(mut site) = Site::new(Program::Inbox, 2).await else { return };
     let mut replica = site.spawn();
+    send(&site.topic, &[event(Kind::Ignored, 0, 1000)]);
     site.pay(0..30);
     site.until_committed();
     site.server.cluster.kill().unwrap();
@@ -35,7 +36,7 @@ async fn restart_and_switchover_reread_only_duplicates() {
     site.until_committed();
     let log = replica.stop();
     site.assert_booked(0..90);
-    assert_eq!(runs(&log).len(), 90);
+    assert_eq!(runs(&log).len(), 90 + 1);
     for alarm in
         ["has lost", "another timeline", "rewound", "went backwards", "dropped unsettled", "are cancelled"]
     {

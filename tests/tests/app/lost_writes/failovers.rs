@@ -7,10 +7,11 @@ use std::time::Duration;
 use einmal_services::short_or_long;
 use einmal_test_support::example::until;
 use einmal_tests::kafka::Topic;
+use rdkafka::consumer::{BaseConsumer, Consumer};
 use sqlx::{Connection, PgConnection};
 
 use super::program::{Kind, Program, Replica, runs};
-use super::site::{Site, TEST, event, send};
+use super::site::{Server, Site, TEST, event, send};
 
 const PER_SECOND: i32 = 100;
 const AUCTIONS: i32 = 6;
@@ -99,17 +100,14 @@ async fn closing_never_overtakes_its_lost_bids() {
     replica.stop();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn following_job_never_overtakes_the_lost_bids_of_another_topic() {
-    let Some(closings) = Topic::for_test(TEST, 1, &[]).await.unwrap() else { return };
-    let Some(mut site) = Site::new(Program::Auctions { closings: closings.name.clone() }, 3).await else {
-        return;
-    };
+/// Closes the auctions on another topic, and returns a standby that has the due jobs, but not the last bids.
+async fn close_with_jobs() -> Option<(Site, Topic, Replica, Server)> {
+    let closings = Topic::for_test(TEST, 1, &[]).await.unwrap()?;
+    let site = Site::new(Program::Auctions { closings: closings.name.clone() }, 3).await?;
     let replica = site.spawn();
     bid(&site, 100);
     site.until_committed();
-
-    // The standby gets the due jobs, but not the bids for which they wait.
+    // The consumer commits the bids only after their handlers, so the jobs wait.
     let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
     sqlx::raw_sql("BEGIN; LOCK TABLE ledger IN SHARE MODE").execute(&mut blocker).await.unwrap();
     bid(&site, 200);
@@ -118,10 +116,38 @@ async fn following_job_never_overtakes_the_lost_bids_of_another_topic() {
     let standby = site.server.standby();
     blocker.close().await.unwrap();
     assert_winners(&site, 200);
+    Some((site, closings, replica, standby))
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn following_job_never_overtakes_the_lost_bids_of_another_topic() {
+    let Some((mut site, _closings, replica, standby)) = close_with_jobs().await else { return };
     site.fail_over(standby);
     assert_winners(&site, 200);
     replica.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn following_job_waits_for_the_check_of_a_consumer_that_starts_after_the_loss() {
+    let Some((mut site, _closings, replica, standby)) = close_with_jobs().await else { return };
+    replica.stop();
+    site.fail_over(standby);
+    // A member that never rejoins keeps the group's next rebalance, and so the check, waiting.
+    let absent: BaseConsumer = site
+        .topic
+        .member()
+        .set("max.poll.interval.ms", "6000")
+        .set("session.timeout.ms", "6000")
+        .set("partition.assignment.strategy", "cooperative-sticky")
+        .set("enable.auto.commit", "false")
+        .create()
+        .unwrap();
+    absent.subscribe(&[&site.topic.name]).unwrap();
+    until("the other member", || {
+        absent.poll(Duration::ZERO).is_none() && absent.assignment().unwrap().count() > 0
+    });
+    site.spawn().until_stopped();
+    assert_eq!(site.server.count("winners"), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -160,6 +186,22 @@ async fn lost_message_parks_instead_of_repeating_a_step_that_runs_at_most_once()
     site.assert_booked([0, 2]);
     let log = replica.stop();
     assert_eq!(["mailed 0.", "mailed 1.", "mailed 2."].map(|line| log.matches(line).count()), [1; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_message_that_waits_behind_a_retry_parks_too() {
+    let Some(mut site) = Site::new(Program::Mailer, 1).await else { return };
+    let mut replica = site.spawn();
+    site.pay(1..2);
+    site.until_committed();
+    let standby = site.server.standby();
+    send(&site.topic, &[event(Kind::Flaky, 0, 0), event(Kind::Booking, 0, 6)]);
+    site.assert_booked([0, 1, 6]);
+
+    site.fail_over(standby);
+    replica.until("must not repeat");
+    site.assert_booked([0, 1]);
+    assert_eq!(replica.stop().matches("mailed 6.").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use einmal_app::{
-    Consumer, Context, Job, Jobs, Json, Kafka, Prepared, Sender, Service, SledTx, State, Steps, handler,
-    store,
+    Consumer, Context, Failure, Job, Jobs, Json, Kafka, Prepared, Sender, Service, SledTx, State, Steps,
+    handler, store,
 };
 use einmal_test_support::example::Worker;
 use rustix::process::Signal;
@@ -50,6 +50,8 @@ pub(super) enum Kind {
     Flaky,
     /// The first of these bookings that a process runs fails, whatever the store says about its attempts.
     FailsOnce,
+    /// A message that the handler ignores.
+    Ignored,
     /// Records the highest amount of its account as the winner.
     Closing,
 }
@@ -64,10 +66,20 @@ pub(super) struct Event {
 
 type Tx = PgTransaction<'static>;
 
-async fn record(Json(event): Json<Event>, context: Context, tx: &mut Tx) -> anyhow::Result<()> {
+async fn record(Json(event): Json<Event>, context: Context, tx: &mut Tx) -> Result<(), Failure> {
     static HAS_FAILED: AtomicBool = AtomicBool::new(false);
-    anyhow::ensure!(event.kind != Kind::FailsOnce || HAS_FAILED.swap(true, SeqCst), "the first run fails");
-    anyhow::ensure!(event.kind != Kind::Flaky || context.attempt() > 1, "the first attempt fails");
+    let fails = match event.kind {
+        Kind::Flaky => context.attempt() == 1,
+        Kind::FailsOnce => !HAS_FAILED.swap(true, SeqCst),
+        _ => false,
+    };
+    if fails {
+        return Err(std::io::Error::other("the first attempt fails").into());
+    }
+    if event.kind == Kind::Ignored {
+        eprintln!("ran {}.", event.id);
+        return Err(Failure::ignore());
+    }
     let sql = match event.kind {
         Kind::Closing => {
             "INSERT INTO winners SELECT $1, coalesce(max(amount), $2) FROM ledger WHERE account = $1"
@@ -80,6 +92,9 @@ async fn record(Json(event): Json<Event>, context: Context, tx: &mut Tx) -> anyh
 }
 
 async fn mail(Json(event): Json<Event>, steps: Steps) -> anyhow::Result<()> {
+    if event.kind != Kind::Booking {
+        return Ok(());
+    }
     let send = async |_| {
         eprintln!("mailed {}.", event.id);
         anyhow::Ok(())
@@ -92,7 +107,7 @@ async fn record_mailed(
     event: Json<Event>,
     context: Context,
     tx: &mut Tx,
-) -> anyhow::Result<()> {
+) -> Result<(), Failure> {
     record(event, context, tx).await
 }
 

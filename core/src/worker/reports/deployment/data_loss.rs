@@ -27,8 +27,9 @@ impl Deployment {
             let server =
                 flow.client.store.local().server().filter(|_| shared.handler.uses_only_transactions());
             flow.positions.track(flow, server);
+            flow.failover.doubt_offsets();
             if let Some(server) = server {
-                flow.failover.accept(server, Duration::ZERO);
+                flow.failover.accept(server);
                 flow.client.store.local().record_rereading(flow.identifier.scope.as_str());
             }
         }
@@ -140,12 +141,21 @@ impl Deployment {
 
     /// Reports that no delivery from before the change to `server` can be settled any more.
     pub fn begin_rewind(&self, server: ServerId) {
-        self.with_flow(|flow| flow.positions.track(flow, Some(server)));
+        self.with_flow(|flow| {
+            flow.positions.track(flow, Some(server));
+            flow.failover.doubt_offsets();
+        });
     }
 
-    /// Reports that the broker has the offsets at which the consumer continues on `server`.
+    /// Lets messages run on `server`.
     pub fn end_rewind(&self, server: ServerId) {
-        self.with_flow(|flow| flow.failover.accept(server, flow.clock.monotonic()));
+        self.with_flow(|flow| flow.failover.accept(server));
+    }
+
+    /// Reports that the broker has the offsets at which the assigned partitions continue. Until then, no job that
+    /// follows the consumer starts.
+    pub fn confirm_offsets(&self) {
+        self.with_flow(|flow| flow.failover.confirm_offsets(flow.clock.monotonic()));
     }
 }
 
