@@ -138,7 +138,6 @@ async fn following_job_waits_for_the_check_of_a_consumer_that_starts_after_the_l
         .member()
         .set("max.poll.interval.ms", "6000")
         .set("session.timeout.ms", "6000")
-        .set("partition.assignment.strategy", "cooperative-sticky")
         .set("enable.auto.commit", "false")
         .create()
         .unwrap();

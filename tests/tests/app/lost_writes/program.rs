@@ -212,13 +212,11 @@ impl Replica {
 
     /// Waits until the consumer has stopped at a loss, shuts down, and returns the log.
     pub(super) fn until_stopped(mut self) -> String {
-        self.0.until(STOPS, |worker| worker.has_logged(STOPS));
+        self.0.until(STOPS, |worker| worker.has_logged("EINMAL_ACCEPT=data-loss:ledger:"));
         self.terminate();
         let log = Arc::clone(&self.0.log);
         assert_ne!(self.0.wait_for_exit().0, Some(0));
-        let log = log.lock().unwrap().clone();
-        assert!(log.contains("EINMAL_ACCEPT=data-loss:ledger:"));
-        log
+        log.lock().unwrap().clone()
     }
 }
 
