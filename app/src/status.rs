@@ -23,7 +23,8 @@ const MAX_WAIT: Duration = Duration::from_hours(24);
 /// | 2xx | none | |
 /// | 400, 413, 422 | [`reject`](Failure::reject) | The message is at fault. |
 /// | 429 with `Retry-After` | [`snooze`](Failure::snooze) for that time, from a second to a day | The call was throttled. |
-/// | 401, 503, any other 429 | [`unavailable`](Failure::unavailable) | The call had no effect, and the message is not at fault. |
+/// | 401, any other 429 | [`unavailable`](Failure::unavailable) | The call had no effect, and the message is not at fault. |
+/// | 503 | The same, but a [step](crate::Steps::run) stays in doubt | A proxy also sends it after the effect. |
 /// | any other, including 500, 502 and 504 | [`retry`](Failure::retry) | The call may have had its effect. |
 ///
 /// The `Retry-After` of a 503 is not used, because a snooze would hide the outage from the health and the alerts.
@@ -52,8 +53,9 @@ pub fn check_status(status: StatusCode, headers: &HeaderMap) -> Result<(), Failu
             Some(wait) => Failure::snooze(wait).because(reason),
             None => Failure::unavailable(reason),
         },
-        401 | 503 => Failure::unavailable(reason),
-        // A proxy sends 502 or 504 even if the call has succeeded. Only `retry` leaves a step in doubt.
+        401 => Failure::unavailable(reason),
+        503 => Failure::unavailable_in_doubt(reason),
+        // A proxy sends 502 or 504 even if the call has succeeded.
         _ => Failure::retry(reason),
     })
 }
@@ -92,9 +94,8 @@ mod tests {
             for status in [400, 413, 422] {
                 assert_fails(status, retry_after, Failure::reject);
             }
-            for status in [401, 503] {
-                assert_fails(status, retry_after, Failure::unavailable);
-            }
+            assert_fails(401, retry_after, Failure::unavailable);
+            assert_fails(503, retry_after, Failure::unavailable_in_doubt);
             for status in [302, 304, 403, 404, 408, 409, 500, 502, 504] {
                 assert_fails(status, retry_after, Failure::retry);
             }

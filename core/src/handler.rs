@@ -198,6 +198,8 @@ impl fmt::Debug for Reply {
 pub struct Failure {
     pub(crate) kind: FailureKind,
     pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
+    /// Whether the call may have had its effect, although its `kind` usually says that it had none.
+    pub(crate) leaves_doubt: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -215,7 +217,7 @@ pub(crate) enum FailureKind {
 
 impl Failure {
     const fn from_kind(kind: FailureKind) -> Self {
-        Self { kind, source: None }
+        Self { kind, source: None, leaves_doubt: false }
     }
 
     /// Returns the store error behind this failure, if the store is at fault rather than the message.
@@ -256,7 +258,7 @@ impl Failure {
     ///
     /// In a [step](Steps::run), this also declares that the call had no effect, so don't use it for a timeout.
     pub fn unavailable(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { kind: FailureKind::Unavailable, source: Some(source.into()) }
+        Self::from_kind(FailureKind::Unavailable).because(source)
     }
 
     /// Runs the message or job again after `delay`, without counting an attempt or reporting a failure. Use it for
@@ -300,7 +302,13 @@ impl Failure {
     /// is offered to the other workers immediately.
     #[doc(hidden)]
     pub fn unsupported(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { kind: FailureKind::Unsupported, source: Some(source.into()) }
+        Self::from_kind(FailureKind::Unsupported).because(source)
+    }
+
+    /// For `einmal-app`: like [`unavailable`](Self::unavailable), for a call that may have had its effect.
+    #[doc(hidden)]
+    pub fn unavailable_in_doubt(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { leaves_doubt: true, ..Self::unavailable(source) }
     }
 
     /// Ends a job whose [cancellation was requested](Context::cancel_requested) and that left no effect. The job is

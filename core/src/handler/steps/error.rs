@@ -43,9 +43,10 @@ impl StepError {
         match error.downcast::<Self>() {
             Ok(outermost) => outermost.0.0,
             Err(error) => {
-                let kind =
-                    Self::find(&*error).map_or(FailureKind::Retry(None), |failure| failure.kind.clone());
-                Failure { kind, source: Some(error) }
+                let inner = Self::find(&*error);
+                let kind = inner.map_or(FailureKind::Retry(None), |failure| failure.kind.clone());
+                let leaves_doubt = inner.is_some_and(|failure| failure.leaves_doubt);
+                Failure { kind, source: Some(error), leaves_doubt }
             }
         }
     }

@@ -222,7 +222,7 @@ impl Call<'_> {
     pub(super) fn record_doubt(&mut self, error: &StepError, allows_retry: bool) -> Pending<'_> {
         let is_refused = allows_retry
             || matches!(
-                StepError::find(error).map(|failure| &failure.kind),
+                StepError::find(error).filter(|failure| !failure.leaves_doubt).map(|failure| &failure.kind),
                 Some(
                     FailureKind::Unavailable
                         | FailureKind::Unsupported

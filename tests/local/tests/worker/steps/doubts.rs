@@ -371,3 +371,14 @@ async fn doubt_outlives_its_record_but_does_not_apply_to_other_content() {
         assert_eq!(test.attempt_with(test.settings(), content(later), charge).await.is_some(), is_parked);
     }
 }
+
+/// This is the failure of `check_status` for a 503.
+#[tokio::test]
+async fn outage_that_may_follow_the_effect_leaves_a_doubt() {
+    for test in fixtures() {
+        test.fail_with(|step| with_key(&step, Failure::unavailable_in_doubt("503"))).await;
+        assert_eq!(test.steps_in_doubt().await, ["charge"]);
+        test.clock.advance(26 * HOUR);
+        assert!(test.is_parked_at("charge").await);
+    }
+}
