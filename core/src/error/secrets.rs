@@ -1,19 +1,22 @@
-//! Masks the credentials and query values of the URLs in an error. HTTP clients quote their URLs in their errors.
+//! Masks the credentials, query values and tokens in the paths of the URLs in an error. HTTP clients quote their URLs in their errors.
 //!
 //! The mask is a word, and the names of parameters remain, so that a masked error keeps its group.
 
 const MASK: &str = "REDACTED";
 const MAX_USER_NAME: usize = 20;
+/// A path segment of this length that has a digit may be a token, as in the webhooks of Slack.
+const MIN_TOKEN_LEN: usize = 20;
+const PATH_FIELD: &str = "path: \"";
 
 pub(crate) fn without_secrets(text: String) -> String {
     let text = without_url_fields(text);
-    if !text.contains(['?', '@']) {
+    if !text.contains(['?', '@']) && !text.contains("://") {
         return text;
     }
     let mut masked = String::with_capacity(text.len());
     let mut follows_query = false;
     for word in text.split_inclusive(char::is_whitespace) {
-        let word = without_queries(&without_credentials(word));
+        let word = without_path_tokens(&without_queries(&without_credentials(word)));
         follows_query |= word.contains('?') && word.contains(MASK);
         masked.push_str(&if follows_query { without_later_parameters(&word) } else { word });
     }
@@ -22,15 +25,20 @@ pub(crate) fn without_secrets(text: String) -> String {
 
 /// The `Debug` form of a `Url`, which a panic in `unwrap` shows, has the parts of the URL as fields.
 fn without_url_fields(mut text: String) -> String {
-    for field in ["username: \"", "password: Some(\"", "query: Some(\""] {
-        if !text.contains(field) {
+    for field in ["username: \"", "password: Some(\"", "query: Some(\"", PATH_FIELD] {
+        // Other types have a field `path` too.
+        if !text.contains(field) || (field == PATH_FIELD && !text.contains("scheme: \"http")) {
             continue;
         }
         let mut parts = text.split_inclusive(field);
         let mut masked = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let value = part.split('"').next().unwrap_or_default();
-            masked.push_str(if value.is_empty() { "" } else { MASK });
+            if field == PATH_FIELD {
+                masked.push_str(&mask_path(value));
+            } else if !value.is_empty() {
+                masked.push_str(MASK);
+            }
             masked.push_str(part.get(value.len()..).unwrap_or_default());
         }
         text = masked;
@@ -98,6 +106,28 @@ fn mask_credentials(credentials: &str) -> String {
     }
 }
 
+/// Leaves out other schemes, whose paths name databases and virtual hosts.
+fn without_path_tokens(word: &str) -> String {
+    let mut parts = word.split_inclusive("://");
+    let mut masked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let is_http = ["http://", "https://"].iter().any(|scheme| masked.ends_with(scheme));
+        let address = query_at_start(part.split(['?', '#']).next().unwrap_or_default());
+        match address.split_once('/').filter(|_| is_http) {
+            Some((host, path)) => masked.push_str(&format!("{host}/{}", mask_path(path))),
+            None => masked.push_str(address),
+        }
+        masked.push_str(part.get(address.len()..).unwrap_or_default());
+    }
+    masked
+}
+
+fn mask_path(path: &str) -> String {
+    let is_token =
+        |segment: &str| segment.len() >= MIN_TOKEN_LEN && segment.contains(|c: char| c.is_ascii_digit());
+    Vec::from_iter(path.split('/').map(|segment| if is_token(segment) { MASK } else { segment })).join("/")
+}
+
 fn without_queries(word: &str) -> String {
     let mut masked = String::new();
     let mut rest = word;
@@ -146,6 +176,15 @@ mod tests {
                 r#"Url { username: "", password: Some("hush"), path: "/", query: Some("key=hush") }"#,
                 r#"Url { username: "", password: Some("*"), path: "/", query: Some("*") }"#,
             ),
+            (
+                "url (https://hooks.a.test/services/T01/B02/hushhushhushhushhush7): 500",
+                "url (https://hooks.a.test/services/T01/B02/*): 500",
+            ),
+            ("http://a.test/bot123456:hush-hush-hush/send?to=ada", "http://a.test/*/send?to=*"),
+            (
+                r#"Url { scheme: "https", path: "/in/hushhushhushhushhush7", query: None }"#,
+                r#"Url { scheme: "https", path: "/in/*", query: None }"#,
+            ),
             ("redis://:hush@a,redis://:hush@b", "redis://:*@a,redis://:*@b"),
             (
                 "https://hush@a.test https://sk_live:@a.test https://k3y:X@a",
@@ -164,6 +203,8 @@ mod tests {
             "is ada@example.com known? Add `?sslmode=require`",
             "https://a.test/users/ada@example.com and/or? ä?ö",
             "http://a.test:8080/ada@example.com, http://[::1]:80/ada@example.com",
+            "https://a-host-with-a-long-name-1.test/v1/a-long-segment-without-digits/1234567890123456789",
+            r#"postgres://db/a_database_of_the_year_2027 at File { path: "/a_folder_of_the_year_2027" }"#,
             "SELECT * FROM t WHERE a=? AND b=?",
             "must be like amqp://user:password@host/vhost",
         ] {
