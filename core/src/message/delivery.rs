@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::clock::Timestamp;
 use crate::message::delivery_id::DeliveryId;
-use crate::message::format::{Event, OriginalId, Part, View};
+use crate::message::format::{Event, OriginalId, Part, View, celery};
 use crate::message::marks::Marks;
 use crate::message::origin::Origin;
 use crate::message::{expiry, trace_context};
@@ -174,7 +174,8 @@ impl Delivery {
     #[must_use]
     pub fn with_headers(self, mut headers: Vec<Header>) -> Self {
         self.change(|parts| {
-            parts.expires_at = expiry::take_header(&mut headers).or(parts.expires_at);
+            let expires_at = expiry::take_header(&mut headers).or(parts.expires_at);
+            parts.expires_at = expires_at.into_iter().chain(celery::expires(&headers)).min();
             parts.headers = headers;
         })
     }
@@ -469,7 +470,7 @@ impl Delivery {
     }
 
     /// Returns when the message expires, if its publisher has set MQTT's message expiry interval, RabbitMQ's
-    /// `expiration`, NATS's `Nats-TTL` or a job's [`expires_at`](crate::jobs::Job::expires_at).
+    /// `expiration`, NATS's `Nats-TTL`, Celery's `expires` or a job's [`expires_at`](crate::jobs::Job::expires_at).
     /// [`OnExpired`](crate::OnExpired) decides whether it still runs after that.
     #[doc(alias("deadline", "ttl", "expiration"))]
     #[must_use]

@@ -1,15 +1,28 @@
-//! Reads the `eta` of Celery tasks. Celery publishes them immediately, and expects its worker to wait.
+//! Reads the `eta` and `expires` of Celery tasks. Celery publishes them immediately, and leaves both to its worker.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::clock::Timestamp;
-use crate::message::delivery::Delivery;
+use crate::message::delivery::{Delivery, Header};
 
 /// Returns the time before which `delivery` must not run, if it is a Celery task that has one.
 pub(crate) fn eta(delivery: &Delivery) -> Option<Timestamp> {
-    let eta = delivery.header("eta").flatten().next()?;
-    delivery.header("task").next()??;
-    Some(Timestamp::MIN.after(since_epoch(str::from_utf8(eta).ok()?)?))
+    time_in(delivery.headers(), "eta")
+}
+
+/// Returns the time after which a message with these `headers` must not run, if it is a Celery task that has one.
+pub(crate) fn expires(headers: &[Header]) -> Option<Timestamp> {
+    time_in(headers, "expires")
+}
+
+fn time_in(headers: &[Header], name: &str) -> Option<Timestamp> {
+    let value = |wanted: &str| {
+        let mut named = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
+        named.find_map(|(_, value)| value.as_ref())
+    };
+    let time = value(name)?;
+    value("task")?;
+    Some(Timestamp::MIN.after(since_epoch(str::from_utf8(time).ok()?)?))
 }
 
 /// Parses the output of Python's `isoformat`. Celery reads a time without an offset as UTC.

@@ -215,6 +215,25 @@ async fn celery_task_waits_for_its_eta_and_its_deadline_counts_from_then() {
 }
 
 #[tokio::test]
+async fn celery_task_does_not_run_after_its_expires() {
+    let scene = Scene::failing("");
+    let mut running = scene.start(scene.builder(Lanes::Key));
+    let (past, future) = ("2099-12-31T23:59:47.250000+00:00", "2100-01-01T00:00:00-01:00");
+    let handles =
+        [("a1", "task", past), ("b1", "task", future), ("c1", "other", past)].map(|(id, marker, time)| {
+            let mut headers = record(id).headers().to_vec();
+            headers.extend(
+                [(marker, "remind"), ("expires", time)]
+                    .map(|(name, value)| (name.into(), Some(value.into()))),
+            );
+            running.source.push(record(id).with_headers(headers))
+        });
+    scene.rig.settle(&running, &handles).await;
+    assert_eq!(scene.rig.dead_ids(), ["a1"]);
+    assert_eq!(scene.rig.call_count(), 2);
+}
+
+#[tokio::test]
 async fn batch_leaves_out_a_celery_task_before_its_eta() {
     for lanes in ALL_LANES {
         let scene = Scene::failing("");
