@@ -119,8 +119,8 @@ impl MqttConfigBuilder {
         self
     }
 
-    /// Keeps only the newest `count` dead letters, and logs how many it discards. By default all are kept, so on a
-    /// device that nobody visits, one faulty sensor can fill the store.
+    /// Keeps only `count` dead letters. It first discards those of expired messages, and then the oldest, whose IDs it
+    /// logs. By default all are kept, so on a device that nobody visits, one faulty sensor can fill the store.
     ///
     /// On such a device, nobody would release a key either, so the outbox's dead letters then hold none in this process.
     pub const fn max_dead_letters(mut self, count: u64) -> Self {

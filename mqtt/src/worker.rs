@@ -146,11 +146,7 @@ impl MqttWorker {
                 // The job worker reports a failing store.
                 if let Ok(discarded @ 1..) = jobs.trim_dead_letters(keep).await {
                     let queue = jobs.name();
-                    tracing::warn!(
-                        queue,
-                        discarded,
-                        "discarded the oldest dead letters above `max_dead_letters`"
-                    );
+                    tracing::warn!(queue, discarded, "discarded the dead letters above `max_dead_letters`");
                 }
             }
             tokio::time::sleep(TRIM_INTERVAL).await;

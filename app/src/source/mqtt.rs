@@ -143,8 +143,8 @@ impl Consumer<MqttTopics> {
         self.configure_client(|config| config.client_id(id))
     }
 
-    /// Keeps only the newest `count` dead letters, and logs how many it discards. By default all are kept, so on a
-    /// device that nobody visits, one faulty sensor can fill the store.
+    /// Keeps only `count` dead letters. It first discards those of expired messages, and then the oldest, whose IDs it
+    /// logs. By default all are kept, so on a device that nobody visits, one faulty sensor can fill the store.
     ///
     /// The same limit applies separately to the dead letters of the [`on_dead_letter`](Self::on_dead_letter) queue.
     pub fn max_dead_letters(self, count: u64) -> Self {

@@ -11,8 +11,12 @@ use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identify;
 use crate::operator::{Actor, Operator};
+use crate::outcome::EXPIRED;
 use crate::queue_format::{DecodedEntry, StoredDeadLetter, history, split};
 use crate::store::queue::{History, ListKind, Listed, MAX_BYTES};
+
+/// How many dead letters a trim removes in one call. They are read with their payloads.
+const TRIM_PAGE: usize = 64;
 
 /// A job that has failed permanently.
 #[derive(Clone, Debug)]
@@ -147,29 +151,47 @@ impl Jobs {
             .await?)
     }
 
-    /// Permanently removes the oldest dead letters until at most `keep` remain, and returns how many it removed.
+    /// Permanently removes dead letters until at most `keep` remain, and returns how many it removed. Those of expired
+    /// messages go first. It then removes the oldest, and logs their IDs.
     ///
     /// # Errors
     /// When the store fails.
     pub async fn trim_dead_letters(&self, keep: u64) -> Result<u64, JobError> {
-        /// A page is read with its payloads.
-        const PAGE: usize = 64;
         let store = &self.shared.store;
         let queue = &self.shared.queue;
         let counts = store.call(store.queue_store()?.look()).await?;
         let total = counts.iter().find(|counts| counts.queue == *queue).map_or(0, |own| own.dead_letters());
         let surplus = total.saturating_sub(keep);
-        let mut removed = 0_u64;
+        let mut removed = self.discard_expired(surplus).await?;
         while removed < surplus {
-            let limit = usize::try_from(surplus - removed).unwrap_or(PAGE).min(PAGE);
-            let rows: Vec<_> = self.dead_letters(limit).await?.iter().map(|job| job.row.number).collect();
-            if rows.is_empty() {
+            let limit = usize::try_from(surplus - removed).unwrap_or(TRIM_PAGE).min(TRIM_PAGE);
+            let oldest = self.dead_letters(limit).await?;
+            if oldest.is_empty() {
                 break;
             }
-            self.discard_rows(&rows).await?;
-            removed += rows.len() as u64;
+            self.discard_rows(&Vec::from_iter(oldest.iter().map(|job| job.row.number))).await?;
+            let ids = Vec::from_iter(oldest.iter().filter_map(|job| Some(job.key.as_ref()?.id().as_str())));
+            tracing::warn!(queue = queue.as_str(), ?ids, "discarded dead letters that had not expired");
+            removed += oldest.len() as u64;
         }
         Ok(removed)
+    }
+
+    /// Removes up to `max` dead letters that were made because their messages had expired, and returns their number.
+    async fn discard_expired(&self, max: u64) -> Result<u64, JobError> {
+        let mut rows = self.shared.store.rows(self.shared.queue.clone(), ListKind::Dead);
+        let mut expired = Vec::new();
+        while (expired.len() as u64) < max
+            && let Some(row) = rows.next().await?
+        {
+            if row.history.last_error.as_deref().is_some_and(|error| error.contains(EXPIRED)) {
+                expired.push(row.number);
+            }
+        }
+        for numbers in expired.chunks(TRIM_PAGE) {
+            self.discard_rows(numbers).await?;
+        }
+        Ok(expired.len() as u64)
     }
 
     /// Removes a dead letter and its steps permanently. The job's ID stays marked as failed until its retention ends.

@@ -203,6 +203,30 @@ async fn new_id_cannot_hide_the_steps_of_a_dead_letter() {
 }
 
 #[tokio::test]
+async fn trim_discards_expired_jobs_before_older_failures() {
+    let fixture = Fixture::new();
+    let jobs = Jobs::builder(fixture.store.clone(), "mail").clock(fixture.clock.shared()).build().unwrap();
+    let worker = jobs.worker().handle(fixture.step_handler()).unwrap();
+    tokio::spawn(async move { worker.run(Default::default()).await });
+    for id in ["a", "expired-1", "b", "expired-2"] {
+        let mut job = Job::new(id, "");
+        if id.starts_with("expired") {
+            job = job.expires_at(einmal::Timestamp::MIN);
+        }
+        drive(&fixture.clock, jobs.enqueue(job)).await.unwrap();
+        advance_time(&fixture.clock, 2 * SECOND).await;
+    }
+    let logs = einmal_test_support::logs::Logs::warnings();
+    for (keep, expected) in [(3, "a b expired-2"), (1, "b")] {
+        jobs.trim_dead_letters(keep).await.unwrap();
+        let left =
+            jobs.dead_letters(9).await.unwrap().into_iter().map(|job| job.key.unwrap().id().to_string());
+        assert_eq!(Vec::from_iter(left).join(" "), expected);
+    }
+    assert_eq!(logs.count(&["had not expired", r#"ids=["a"]"#]), 1);
+}
+
+#[tokio::test]
 async fn discarded_and_trimmed_jobs_lose_their_steps() {
     let fixture = Fixture::new();
     let jobs = Jobs::builder(fixture.store.clone(), "mail").clock(fixture.clock.shared()).build().unwrap();
