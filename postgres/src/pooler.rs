@@ -17,6 +17,7 @@ const HAS_STORE_OPTIONS: &str =
 
 /// Creates the pools and opens one connection. It turns `pooler` on if the address leads to one.
 pub(crate) async fn connect(config: &PostgresConfig) -> Result<Connections, CallError> {
+    crate::tls::refuse_needless_plain_text(config).await?;
     if !config.pooler {
         let connections = Connections::new(config)?;
         if is_direct(&connections).await? {

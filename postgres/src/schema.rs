@@ -136,6 +136,7 @@ async fn begin_migration(client: &mut Client) -> Result<Transaction<'_>, tokio_p
 }
 
 pub(crate) async fn apply_migrations(config: &PostgresConfig) -> Result<(), CallError> {
+    crate::tls::refuse_needless_plain_text(config).await?;
     let connections = Connections::new(config)?;
     let mut client = connections.for_handler().await?;
     let transaction = begin_migration(&mut client).await.map_err(classify)?;
