@@ -14,6 +14,7 @@
 // the operator tools.
 pub(crate) mod builder;
 mod config;
+mod first_messages;
 pub(crate) mod follow;
 pub(crate) mod gaps;
 pub(crate) mod input;

@@ -63,7 +63,8 @@ impl PositionWatch {
 
 fn remedy(stream: &Stream) -> String {
     let recreate = "stop the workers, and recreate the consumer";
-    let start = "with a start time before the power loss and before any unacknowledged message";
+    let start = "with a start time before the power loss and before any unacknowledged message, but after the messages \
+                 that were handled without Einmal";
     match &*stream.config.retention {
         // A work queue refuses a start time, and holds no acknowledged messages.
         "workqueue" => recreate.to_owned(),

@@ -81,6 +81,9 @@ struct State {
     /// The error that has ended the last batch early. It is returned next, because the rest of that batch may be lost.
     interruption: Option<PullError>,
     last_received: u64,
+    /// The earliest publish time among the received messages, and the earliest that the store is known to have.
+    earliest_received: Option<Timestamp>,
+    earliest_recorded: Option<Timestamp>,
     /// How many polls of the backlog in a row have found no other worker.
     polls_alone: u32,
     /// Whether the messages that an earlier worker has returned may still be waiting.
@@ -327,6 +330,7 @@ impl PullClient for Source {
         if self.state().position_checked_on.as_ptr() != Arc::as_ptr(&session) {
             Box::pin(self.check_position(&session)).await?;
         }
+        Box::pin(self.record_earliest()).await;
         let mut batch = Vec::new();
         let generation = self.state().generation;
         if std::mem::take(&mut self.state().was_disconnected) {
@@ -340,6 +344,7 @@ impl PullClient for Source {
             self.state().interruption = Some(error.into());
         }
         batch.last().inspect(|last| self.state().last_received = last.sequence);
+        self.observe_publish_times(&batch);
         // The creation time identifies a consumer that workers reach through different addresses.
         let origin =
             Origin::new("NATS consumer", [self.config.broker(), self.state().consumer.created.clone()])
@@ -410,6 +415,7 @@ impl PullClient for Source {
         {
             self.observe_ack_floor(&consumer);
         }
+        let _ = timeout(LAST_FLOOR_TIMEOUT, Box::pin(self.record_earliest())).await;
         self.connector.close().await;
     }
 

@@ -26,6 +26,7 @@
 //! | `einmal:consumers` | the first start of a consumer of a log or a RabbitMQ queue | JSON |
 //! | `einmal:no-volume` | the confirmation that the store has no persistent volume | JSON `null` |
 //! | `einmal:positions` | the offsets that a scope has committed in a topic or stream | JSON |
+//! | `einmal:first-messages` | the publish time of the earliest message that a scope has received from a stream | JSON |
 //! | `einmal:gaps` | a consumer whose position was past the end of its stream | JSON |
 //! | `einmal:targets` | the hash of a target that a destination's name has had | JSON |
 //! | `einmal:database` | the identity of the database in which the store was last used | JSON |

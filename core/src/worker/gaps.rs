@@ -62,6 +62,6 @@ impl Deployment {
     }
 }
 
-fn unless_refused<T: Default>(result: Result<T, StoreError>) -> Result<T, StoreError> {
+pub(super) fn unless_refused<T: Default>(result: Result<T, StoreError>) -> Result<T, StoreError> {
     result.or_else(|error| if error.is_retryable() { Err(error) } else { Ok(T::default()) })
 }

@@ -30,6 +30,7 @@ use crate::process_state::origins::id_rules;
 use crate::store::system_tables::is_consumer_queue;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 use crate::store::{DedupStore, LocalState, positions};
+pub(super) use new_scope::first_start_age;
 pub use new_scope::{LogSource, LogStart};
 pub use volume::{check_volume, volatile_directory};
 

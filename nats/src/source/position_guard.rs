@@ -4,9 +4,9 @@
 //! Tested by `declared_consumer_past_the_end_is_recreated_by_one_of_two_replicas`.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use einmal::__private::{Gap, LogSource, LogStart, format_utc};
+use einmal::__private::{Gap, LogSource, LogStart};
 use einmal::worker::pull::PullError;
 use einmal::{Clock, StoreError, SystemClock, Timestamp};
 use serde_json::{Value, json};
@@ -15,6 +15,7 @@ use super::Source;
 use crate::client::api::Consumer;
 use crate::client::stream::Stream;
 use crate::client::{Error, Result, Session};
+use crate::message::Received;
 use crate::position::{CATCH_UP, PositionWatch};
 use crate::subject;
 
@@ -87,6 +88,37 @@ impl Source {
         if state.reported_floor.replace(next) != Some(next) {
             self.deployment.observe_commit(&self.config.stream, &log, &consumer.config.filters(), 0, next);
         }
+    }
+
+    pub(super) fn observe_publish_times(&self, batch: &[Received]) {
+        let times = batch.iter().map(|message| Timestamp::from_micros(message.time / 1000));
+        let mut state = self.state();
+        state.earliest_received = times.chain(state.earliest_received).min();
+    }
+
+    /// Stores the earliest publish time, which limits a replay. If the store fails, the next call tries again.
+    pub(super) async fn record_earliest(&self) {
+        let unrecorded = {
+            let state = self.state();
+            state.earliest_received.filter(|at| Some(*at) != state.earliest_recorded)
+        };
+        if let Some(at) = unrecorded
+            && self.deployment.record_received(&self.config.stream, at).await.is_ok()
+        {
+            self.state().earliest_recorded = Some(at);
+        }
+    }
+
+    /// Returns where the replacement of a consumer starts, or `None` if no start is known to be safe.
+    async fn replay_start(&self) -> Result<Option<String>, PullError> {
+        self.record_earliest().await;
+        // The IDs at the very end of the retention would expire before the replay reached them.
+        let replayed = self.policy.unwrap_or_default().rules().retention / 10 * 9;
+        let start = self.deployment.replay_start(&self.config.stream, SystemClock.wall(), replayed).await;
+        let format = |at: Timestamp| {
+            humantime::format_rfc3339_micros(UNIX_EPOCH + at.since(Timestamp::MIN)).to_string()
+        };
+        Ok(start.map_err(store_failed)?.map(format))
     }
 
     /// Reads the consumer and then its stream, and looks for a gap between them.
@@ -192,16 +224,22 @@ impl Source {
         else {
             return Err(stop(gap.finding.clone()));
         };
+        // A work queue refuses a start time, and holds no acknowledged messages.
+        let is_work_queue = stream.config.retention == "workqueue";
+        let start = if is_work_queue { None } else { self.replay_start().await? };
+        if start.is_none() && !is_work_queue {
+            return Err(stop(format!(
+                "{}. The worker does not do that itself, because it can't tell which messages were handled before this \
+                 service first started",
+                gap.finding
+            )));
+        }
         if gap.finder != self.token && age < REPAIR_TIME {
             return Err(PullError::unavailable(
                 "another replica is recreating the consumer, which skips messages",
             ));
         }
-        // The IDs at the very end of the retention would expire before the replay reached them.
-        let replayed = self.policy.unwrap_or_default().rules().retention / 10 * 9;
-        let start =
-            format_utc(Timestamp::MIN.after(SystemClock.wall().since(Timestamp::MIN.after(replayed))));
-        match self.recreate(session, settings.clone(), stream, &start).await {
+        match self.recreate(session, settings.clone(), start.as_deref()).await {
             Err(error @ (Error::Denied(_) | Error::Api(..))) => {
                 return Err(stop(format!("{}. The worker could not do that itself: {error}", gap.finding)));
             }
@@ -217,15 +255,8 @@ impl Source {
         self.deployment.remove_gap(gap).await.map_err(store_failed)
     }
 
-    async fn recreate(
-        &self,
-        session: &Session,
-        mut settings: Value,
-        stream: &Stream,
-        start: &str,
-    ) -> Result<()> {
-        // A work queue refuses a start time, and holds no acknowledged messages.
-        if let Some(settings) = settings.as_object_mut().filter(|_| stream.config.retention != "workqueue") {
+    async fn recreate(&self, session: &Session, mut settings: Value, start: Option<&str>) -> Result<()> {
+        if let Some((settings, start)) = settings.as_object_mut().zip(start) {
             settings.remove("opt_start_seq");
             settings.insert("deliver_policy".into(), "by_start_time".into());
             settings.insert("opt_start_time".into(), start.into());

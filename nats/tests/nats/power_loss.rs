@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use einmal::check::Finding;
-use einmal::{Policy, SledConfig, SledStore};
+use einmal::store::queue::{ListKind, QueueName};
+use einmal::{DedupStore, Policy, SledConfig, SledStore};
 use einmal_nats::{NatsConfig, NatsConfigBuilder, NatsWorker, check};
 use einmal_services::wait::until_async;
 use einmal_tests::running::{Running, Runs, WAIT_TIMEOUT, until};
@@ -42,9 +43,21 @@ struct Incident {
 impl Incident {
     /// Handles 100 messages, restores the stream's files from after the first 60, and publishes 10 new messages.
     async fn new(retention: &str) -> Option<Self> {
+        Self::after_takeover(retention, 0).await
+    }
+
+    /// The same, but another system has handled the first `earlier` messages.
+    async fn after_takeover(retention: &str, earlier: u64) -> Option<Self> {
         let nats = Nats::start("").await?;
         nats.replace_stream(json!({ "retention": retention })).await;
-        nats.create_consumer(json!({ "max_ack_pending": 777 })).await;
+        let mut settings = json!({ "max_ack_pending": 777 });
+        if earlier > 0 {
+            merge(
+                &mut settings,
+                &json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": earlier + 1 }),
+            );
+        }
+        nats.create_consumer(settings).await;
         let files = nats.server.folder().join("jetstream/$G/streams/orders/msgs");
         let synced = tempfile::tempdir().unwrap();
         let folder = tempfile::tempdir().unwrap();
@@ -139,6 +152,30 @@ async fn declared_consumer_past_the_end_is_recreated_by_one_of_two_replicas() {
         let _replicas = [(); 2].map(|()| incident.start_with(incident.nats.config().declare()));
         incident.assert_repaired(110).await;
         assert_eq!(incident.nats.consumer().await["config"]["max_ack_pending"], 777);
+    }
+}
+
+#[tokio::test]
+async fn recreated_consumer_does_not_replay_what_an_earlier_system_has_handled() {
+    let Some(incident) = Incident::after_takeover("limits", 20).await else { return };
+    let _running = incident.start_with(incident.nats.config().declare());
+    until("the skipped messages", || Ok(incident.runs.ids() >= 90)).await.unwrap();
+    incident.nats.until_settled().await;
+    incident.assert_repaired(90).await;
+}
+
+#[tokio::test]
+async fn recent_scope_without_the_time_of_its_first_message_is_not_replayed() {
+    let Some(incident) = Incident::after_takeover("limits", 20).await else { return };
+    if incident.skips() {
+        // 0.2.0 does not write this table.
+        let (queues, table) =
+            (incident.store.queue().unwrap(), QueueName::new("einmal:first-messages").unwrap());
+        let rows = queues.list(&table, ListKind::Dead, None, 9).await.unwrap().entries;
+        assert_eq!(queues.discard(&table, rows.iter().map(|row| row.number).collect()).await.unwrap(), 1);
+        let error = incident.start_with(incident.nats.config().declare()).end().await.unwrap_err();
+        assert!(format!("{error:#}").contains("before this service first started"), "{error:#}");
+        assert_eq!(incident.runs.ids(), 80);
     }
 }
 

@@ -196,6 +196,10 @@ impl Deployment {
         self.worker.upgrade().filter(|shared| keeps_records(&*shared.flow.client.store.inner()))
     }
 
+    pub(in crate::worker) fn scope(&self) -> Option<String> {
+        self.worker.upgrade().map(|shared| shared.flow.identifier.scope.as_str().to_owned())
+    }
+
     /// Returns the store, if it outlasts this process and recognizes duplicates.
     pub(in crate::worker) fn enforced_records(&self) -> Option<TimedStore> {
         self.recording_worker()

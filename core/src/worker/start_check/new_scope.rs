@@ -86,8 +86,7 @@ impl Traces {
 
     /// Returns the time since the first start of `scope`, if that is recorded.
     fn age_of(&self, scope: &str) -> Option<Duration> {
-        let is_own = |row: &&Row<FirstStart>| row.value.as_ref().is_some_and(|start| start.scope == scope);
-        self.first_starts.iter().filter(is_own).map(|row| row.age).max()
+        age_in(&self.first_starts, scope)
     }
 
     fn has(&self, scope: &str) -> bool {
@@ -121,6 +120,19 @@ impl Traces {
         });
         scopes
     }
+}
+
+fn age_in(first_starts: &[Row<FirstStart>], scope: &str) -> Option<Duration> {
+    let is_own = |row: &&Row<FirstStart>| row.value.as_ref().is_some_and(|start| start.scope == scope);
+    first_starts.iter().filter(is_own).map(|row| row.age).max()
+}
+
+/// Returns the time since the first start of `scope`, if that is recorded.
+pub(in crate::worker) async fn first_start_age(
+    store: &TimedStore,
+    scope: &str,
+) -> Result<Option<Duration>, StoreError> {
+    Ok(age_in(&CONSUMERS.read(store).await?, scope))
 }
 
 /// Passes a scope that is known or is a rebuild. Any other needs a survey.
