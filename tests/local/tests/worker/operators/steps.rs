@@ -211,7 +211,7 @@ async fn trim_discards_expired_jobs_before_older_failures() {
     for id in ["a", "expired-1", "b", "expired-2"] {
         let mut job = Job::new(id, "");
         if id.starts_with("expired") {
-            job = job.expires_at(einmal::Timestamp::MIN);
+            job = job.expires_at(std::time::UNIX_EPOCH);
         }
         drive(&fixture.clock, jobs.enqueue(job)).await.unwrap();
         advance_time(&fixture.clock, 2 * SECOND).await;
