@@ -193,7 +193,7 @@ pub mod __private {
     };
     pub use crate::message::order_field::string_or_number;
     pub use crate::message::origin::{with_path_prefix, with_topic_filters};
-    pub use crate::message::payload::form::{form_field, read_form};
+    pub use crate::message::payload::form::{form_field, read_encoded_form, read_form};
     pub use crate::message::route::{route_of, with_route};
     pub use crate::operator::audit::groups::group_actions;
     pub use crate::operator::doubts::{complete_step, remove_old_doubts};

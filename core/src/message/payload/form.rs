@@ -2,9 +2,10 @@
 //!
 //! A form is recognized by its bytes, because a broker's message or a job often has no content type.
 
+mod probe;
+
+use serde::de::DeserializeOwned;
 use serde::de::value::Error;
-use serde::de::{DeserializeOwned, Error as _, Visitor};
-use serde::{Deserializer, forward_to_deserialize_any};
 
 use super::{detect_encoding, mismatch, without_mark};
 
@@ -27,9 +28,67 @@ pub fn read_form<T: DeserializeOwned>(payload: Option<&[u8]>) -> Result<T, Strin
     let form = as_form(payload.ok_or("the message has no payload (it is a tombstone); see `Tombstones`")?)?;
     // The parser would silently replace the bytes of another character set.
     if percent_encoding::percent_decode(form).decode_utf8().is_err() {
-        return Err("its form is not UTF-8".to_owned());
+        return Err("its form is not UTF-8: name its encoding with `Form::decode`".to_owned());
     }
-    serde_urlencoded::from_bytes(form).map_err(|error| diagnose::<T>(form, &error))
+    deserialize(form)
+}
+
+/// Parses a form in another character encoding. `decode` converts each name and value, unless it is malformed.
+///
+/// # Errors
+/// Returns a diagnosis that completes the sentence "the payload can't be read: ".
+pub fn read_encoded_form<T: DeserializeOwned>(
+    payload: &[u8],
+    decode: impl Fn(&[u8]) -> Option<String>,
+) -> Result<T, String> {
+    let decode =
+        |bytes: &[u8]| decode(bytes).ok_or("its form is not in the encoding that `Form::decode` names");
+    let mut utf8 = form_urlencoded::Serializer::new(String::new());
+    for field in fields(as_form(payload)?) {
+        let name = decode(&field.name)?;
+        let value = decode(&field.value)?;
+        utf8.append_pair(&name, &value);
+    }
+    deserialize(utf8.finish().as_bytes())
+}
+
+/// A field whose percent-encoding has been decoded. `form_urlencoded` would replace the bytes that are not UTF-8.
+struct Field {
+    name: Vec<u8>,
+    value: Vec<u8>,
+}
+
+fn fields(form: &[u8]) -> impl Iterator<Item = Field> {
+    form.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()).map(|pair| {
+        let mut parts = pair.splitn(2, |byte| *byte == b'=');
+        let name = unescape(parts.next().unwrap_or_default());
+        let value = unescape(parts.next().unwrap_or_default());
+        Field { name, value }
+    })
+}
+
+fn unescape(escaped: &[u8]) -> Vec<u8> {
+    let with_spaces: Vec<u8> = escaped.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
+    percent_encoding::percent_decode(&with_spaces).collect()
+}
+
+fn deserialize<T: DeserializeOwned>(form: &[u8]) -> Result<T, String> {
+    if let Ok(value) = serde_urlencoded::from_bytes(form) {
+        return Ok(value);
+    }
+    let pairs: Vec<&[u8]> = form.split(|byte| *byte == b'&').filter(|pair| !means_none::<T>(pair)).collect();
+    let form = pairs.join(&b'&');
+    serde_urlencoded::from_bytes(&form).map_err(|error| diagnose::<T>(&form, &error))
+}
+
+/// Returns whether `pair` has an empty value for an `Option` of a type that can't be empty, such as a number.
+fn means_none<T: DeserializeOwned>(pair: &[u8]) -> bool {
+    let Some((name, value)) = form_urlencoded::parse(pair).next() else { return false };
+    // A missing field is reported only after the pair itself has been accepted.
+    let is_refusal = |error: Error| !error.to_string().starts_with("missing field");
+    value.is_empty()
+        && probe::is_optional::<T>(&name)
+        && serde_urlencoded::from_bytes::<T>(pair).is_err_and(is_refusal)
 }
 
 /// Returns the first value of the field that `pointer` names, such as `/From`. An empty value counts as missing.
@@ -68,39 +127,12 @@ fn diagnose<T: DeserializeOwned>(form: &[u8], error: &Error) -> String {
 
 /// Returns the field of `T` whose value causes `error` by itself. Any other name in the form is content.
 fn faulty_field<T: DeserializeOwned>(form: &[u8], error: &Error) -> Option<&'static str> {
-    let mut fields: &'static [&'static str] = &[];
-    drop(T::deserialize(FieldNames(&mut fields)));
+    let fields = probe::field_names::<T>();
     form.split(|byte| *byte == b'&').find_map(|pair| {
         let (name, _) = form_urlencoded::parse(pair).next()?;
         let field = fields.iter().copied().find(|field| name == *field)?;
         serde_urlencoded::from_bytes::<T>(pair).is_err_and(|own| own == *error).then_some(field)
     })
-}
-
-/// A deserializer that only records the names of a struct's fields.
-struct FieldNames<'a>(&'a mut &'static [&'static str]);
-
-impl<'de> Deserializer<'de> for FieldNames<'_> {
-    type Error = Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("there is no data"))
-    }
-
-    fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        fields: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        *self.0 = fields;
-        self.deserialize_any(visitor)
-    }
-
-    forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct
-        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
-    }
 }
 
 #[cfg(test)]
