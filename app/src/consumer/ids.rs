@@ -26,7 +26,7 @@ impl<K: Source> Consumer<K> {
         self
     }
 
-    /// Builds the message ID from [several fields](IdSource::json_fields) of the JSON payload. A message that lacks
+    /// Builds the message ID from [several fields](IdSource::json_fields) of the JSON or form. A message that lacks
     /// one of them is dead-lettered. Like [`id_at`](Self::id_at), this replaces the default sources.
     ///
     /// If a format splits the message, each field is read from the event, or else from the whole message.

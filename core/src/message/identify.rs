@@ -5,6 +5,7 @@ mod decoded;
 mod derived;
 mod envelope;
 mod event_id;
+mod form;
 mod frameworks;
 mod identity;
 mod lookup;

@@ -308,3 +308,32 @@ fn id_with_half_an_emoji_is_refused_because_it_could_equal_another() {
         assert!(error.contains("half an emoji"), "{error}");
     }
 }
+
+#[test]
+fn id_is_read_from_the_fields_of_a_form() {
+    let fields = Identify::new([IdSource::json_fields(["/txn", "/status"])]);
+    for (payload, expected) in [
+        ("name=J%F6rg&status=paid+up&txn=a%2F7", "a%2F7/paid up"),
+        ("txn=7&status=paid&txn=8", "more than once"),
+        ("txn=7%F6&status=paid", "not UTF-8"),
+        ("txn=7&status=", "needs all of its fields"),
+        ("other=7", "no message id was found"),
+        (r#"{"url":"/?a=1&txn=7&status=paid&b"}"#, "no message id was found"),
+    ] {
+        let found = id(&fields, &message(payload, &[]));
+        assert!(found.contains(expected), "{payload}: {found}");
+    }
+    let wrapped = message("payload=x", &[]).with_json(r#"{"txn":7,"status":"paid"}"#.into());
+    assert_eq!(id(&fields, &wrapped), "7/paid");
+}
+
+#[test]
+fn form_changes_no_id_that_was_found_before() {
+    let chain = Identify::new([IdSource::json_pointer("/id"), IdSource::header("nr")]);
+    assert_eq!(id(&chain, &message("id=7", &[("nr", b"old")])), "old");
+    let without_header = message("id=7", &[]);
+    assert_eq!(id(&chain, &without_header), "7");
+    for policy in [MissingIdPolicy::Content, MissingIdPolicy::Position, MissingIdPolicy::AtLeastOnce] {
+        assert_ne!(id(&chain.clone().or(policy), &without_header), "7");
+    }
+}

@@ -333,8 +333,8 @@ impl Provider {
         self
     }
 
-    /// Builds each event's ID from [several fields](einmal::IdSource::json_fields) of its JSON, instead of using the
-    /// provider's own ID. An event that lacks one of them has no usable ID. If the provider
+    /// Builds each event's ID from [several fields](einmal::IdSource::json_fields) of its JSON or form, instead of using
+    /// the provider's own ID. An event that lacks one of them has no usable ID. If the provider
     /// [splits the body](Webhook::events), the fields are read from each event alone.
     ///
     /// This changes the IDs, so an event that was handled earlier runs again if it is redelivered. It can't be combined

@@ -4,7 +4,8 @@
 //! [unwrapped](normalize::unwrapped) delivery. Support for new sources and encodings must go into the second pass,
 //! because a message whose ID changed in an upgrade would run again.
 //!
-//! A message that still has no ID gets a [last search](super::repaired), if its JSON has half of a surrogate pair.
+//! A message that still has no ID gets a [last search](super::repaired), if its JSON has half of a surrogate pair, or
+//! if its payload is a [form](super::form).
 //!
 //! A source that contains an incomplete ID ends the search. The next source could identify the message as a different
 //! operation, and a later duplicate with the complete ID would then run again.
@@ -81,7 +82,7 @@ impl Identify {
         });
         Ok(found.or_else(|no_id| match self.find_in_repaired(original, &no_id) {
             Some(found) => self.with_event_index(found, original),
-            None => Err(no_id),
+            None => self.with_event_index(self.find_in_form(original, no_id)?, original),
         }))
     }
 

@@ -42,6 +42,9 @@ pub enum IdSource {
     MassTransit,
     /// The string or integer at this JSON pointer (RFC 6901) in the payload.
     ///
+    /// If a message has no other ID and is a URL-encoded form, `/name` reads its field `name`, which must be UTF-8 and
+    /// occur only once.
+    ///
     /// With a [format](crate::format), the decoded data is read if no source except the position finds an ID in the
     /// message as it was sent. For an event in a list, its data is read first.
     JsonPointer(Arc<str>),

@@ -94,14 +94,24 @@ fn means_none<T: DeserializeOwned>(pair: &[u8]) -> bool {
 /// Returns the first value of the field that `pointer` names, such as `/From`. An empty value counts as missing.
 #[must_use]
 pub fn form_field(payload: &[u8], pointer: &str) -> Option<String> {
-    let segment = pointer.strip_prefix('/').filter(|segment| !segment.contains('/'))?;
-    let wanted = segment.replace("~1", "/").replace("~0", "~");
+    let wanted = field_name(pointer)?;
     let (_, value) = form_urlencoded::parse(as_form(payload).ok()?).find(|(name, _)| *name == wanted)?;
     (!value.is_empty()).then(|| value.into_owned())
 }
 
+/// Returns the bytes of each value of the field that `pointer` names.
+pub(crate) fn field_values(form: &[u8], pointer: &str) -> Vec<Vec<u8>> {
+    let Some(wanted) = field_name(pointer) else { return Vec::new() };
+    fields(form).filter(|field| field.name == wanted.as_bytes()).map(|field| field.value).collect()
+}
+
+fn field_name(pointer: &str) -> Option<String> {
+    let segment = pointer.strip_prefix('/').filter(|segment| !segment.contains('/'))?;
+    Some(segment.replace("~1", "/").replace("~0", "~"))
+}
+
 /// Refuses other kinds of content. The parser accepts any bytes, and would find fields in a URL inside of JSON.
-fn as_form(payload: &[u8]) -> Result<&[u8], String> {
+pub(crate) fn as_form(payload: &[u8]) -> Result<&[u8], String> {
     let form = without_mark(payload).trim_ascii();
     let mut first_name = form.iter().take_while(|byte| **byte != b'=');
     let problem = match form {
