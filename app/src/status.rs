@@ -21,8 +21,8 @@ const MAX_WAIT: Duration = Duration::from_hours(24);
 /// | status | failure | reason |
 /// |---|---|---|
 /// | 2xx | none | |
-/// | 400, 413, 422 | [`reject`](Failure::reject) | The message is at fault. |
-/// | 429 with `Retry-After` | [`snooze`](Failure::snooze) for that time, from a second to a day | The call was throttled. |
+/// | 400, 422, 413 without `Retry-After` | [`reject`](Failure::reject) | The message is at fault. |
+/// | 403, 413 or 429 with `Retry-After` | [`snooze`](Failure::snooze) for that time, from a second to a day | The call was throttled. |
 /// | 401, 503, any other 429 | [`unavailable`](Failure::unavailable) | The call had no effect, and the message is not at fault. |
 /// | any other, including 500, 502 and 504 | [`retry`](Failure::retry) | The call may have had its effect. |
 ///
@@ -46,12 +46,13 @@ pub fn check_status(status: StatusCode, headers: &HeaderMap) -> Result<(), Failu
         return Ok(());
     }
     let reason = format!("the API responded with {status}");
+    // GitHub throttles with 403, and RFC 9110 makes a 413 with this header temporary.
+    if let (403 | 413 | 429, Some(wait)) = (status.as_u16(), requested_wait(headers)) {
+        return Err(Failure::snooze(wait).because(reason));
+    }
     Err(match status.as_u16() {
         400 | 413 | 422 => Failure::reject(reason),
-        429 => match requested_wait(headers) {
-            Some(wait) => Failure::snooze(wait).because(reason),
-            None => Failure::unavailable(reason),
-        },
+        429 => Failure::unavailable(reason),
         401 | 503 => Failure::unavailable(reason),
         // A proxy sends 502 or 504 even if the call has succeeded. Only `retry` leaves a step in doubt.
         _ => Failure::retry(reason),
@@ -89,13 +90,13 @@ mod tests {
             for status in [200, 201, 202, 204] {
                 check(status, retry_after).unwrap();
             }
-            for status in [400, 413, 422] {
+            for status in [400, 422] {
                 assert_fails(status, retry_after, Failure::reject);
             }
             for status in [401, 503] {
                 assert_fails(status, retry_after, Failure::unavailable);
             }
-            for status in [302, 304, 403, 404, 408, 409, 500, 502, 504] {
+            for status in [302, 304, 404, 408, 409, 500, 502, 504] {
                 assert_fails(status, retry_after, Failure::retry);
             }
         }
@@ -105,19 +106,26 @@ mod tests {
     fn throttled_call_snoozes_for_the_requested_wait_within_limits() {
         for (value, wait) in [
             ("7", Duration::from_secs(7)),
+            ("30.0", Duration::from_secs(30)),
+            ("2.5", Duration::from_millis(2500)),
+            ("99999999999999999999999.0", MAX_WAIT),
             ("0", MIN_WAIT),
             ("18446744073709551615", MAX_WAIT),
             ("Sun, 06 Nov 1994 08:49:37 GMT", MIN_WAIT),
             ("Fri, 31 Dec 9999 23:59:59 GMT", MAX_WAIT),
         ] {
-            assert_fails(429, Some(value), |reason| Failure::snooze(wait).because(reason));
+            for status in [403, 413, 429] {
+                assert_fails(status, Some(value), |reason| Failure::snooze(wait).because(reason));
+            }
         }
     }
 
     #[test]
     fn throttled_call_without_a_usable_wait_backs_off() {
-        for retry_after in [None, Some(""), Some("soon"), Some("-1")] {
+        for retry_after in [None, Some(""), Some("soon"), Some("-1"), Some("inf"), Some("1.2.3")] {
             assert_fails(429, retry_after, Failure::unavailable);
+            assert_fails(403, retry_after, Failure::retry);
+            assert_fails(413, retry_after, Failure::reject);
         }
     }
 }

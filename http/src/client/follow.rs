@@ -121,7 +121,9 @@ impl Follower<'_> {
             if self.has_ended(&addresses.status, extensions).await {
                 return PollResult::Redirected(response);
             }
-        } else if !is_transient(status) && !status.is_server_error() && status != StatusCode::REQUEST_TIMEOUT
+        } else if !is_transient(&response)
+            && !status.is_server_error()
+            && status != StatusCode::REQUEST_TIMEOUT
         {
             tracing::warn!(%status, "the server refused the poll for the operation's result");
             return PollResult::Refused;

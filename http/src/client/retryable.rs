@@ -1,6 +1,7 @@
 //! Decides whether a response or an error is worth a retry.
 
 use http::StatusCode;
+use http::header::RETRY_AFTER;
 use reqwest::Response;
 
 /// Returns whether this is a stored response, which a retry would only return again.
@@ -12,7 +13,11 @@ pub(super) fn is_replayed(response: &Response) -> bool {
 }
 
 /// Returns whether a retry of the same request may get a different status.
-pub(super) const fn is_transient(status: StatusCode) -> bool {
+pub(super) fn is_transient(response: &Response) -> bool {
+    let status = response.status();
+    if crate::retry_after::may_throttle(status) {
+        return response.headers().contains_key(RETRY_AFTER);
+    }
     matches!(
         status,
         StatusCode::CONFLICT

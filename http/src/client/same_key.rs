@@ -34,6 +34,7 @@ use super::retryable::{is_permanent, is_replayed, is_transient};
 /// |---|---|
 /// | no response: connection error, timeout or truncated response head | retried after a backoff |
 /// | 409, 429, 503, or a proxy's 502 or 504 | retried after a backoff, and not before its `retry-after` |
+/// | 403 or 413 with `retry-after` | treated as 429, also in a poll |
 /// | 202 with `operation-location` and `location` | polled: see [long operations](#long-operations) |
 /// | any response with `idempotent-replayed: true` | returned, because a retry would get the same stored response |
 /// | any other response, including 422 (key reused for a different request) | returned |
@@ -180,7 +181,7 @@ impl SameKey {
     fn retry_delay(&self, result: &Result<Response>, attempt: u32) -> Option<Duration> {
         let retry_after = match result {
             Ok(response) if is_replayed(response) => return None,
-            Ok(response) if is_transient(response.status()) => {
+            Ok(response) if is_transient(response) => {
                 crate::retry_after::read(response.headers(), &*self.clock).unwrap_or_default()
             }
             // The request or its response may have been lost. A request that could not be built is not retried.

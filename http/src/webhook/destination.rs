@@ -63,7 +63,7 @@ const GONE_PROBE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// | 410 | dead letter; other messages wait, and one is tried every 15 minutes | dead letter; [`Endpoints::gone`] is called |
 /// | any other | the attempt fails, and the message is retried | the attempt fails, and the message is retried |
 ///
-/// `Retry-After` is honored for up to a day. Response bodies are ignored.
+/// `Retry-After` is honored for up to a day, and makes a 403 or 413 count as 429. Response bodies are ignored.
 ///
 /// `Retry-After` may be a number of seconds or a date. At most 16 KiB of a response body is read. Logs and dead
 /// letters show only the URL's scheme, host and port, and the response's status. Credentials in the URL replace the
@@ -288,8 +288,12 @@ impl WebhookDestination {
             None => return Err(failure(FailureKind::Unavailable, format!("{url} did not respond in time"))),
         };
         let status = response.status;
+        let requested = crate::retry_after::read(&response.headers, &*self.clock);
         let (kind, advice) = match status {
             _ if status.is_success() => return Ok(()),
+            _ if requested.is_some() && crate::retry_after::may_throttle(status) => {
+                (FailureKind::Unavailable, "")
+            }
             StatusCode::GONE => (FailureKind::Gone, ""),
             StatusCode::TOO_MANY_REQUESTS
             | StatusCode::BAD_GATEWAY
@@ -307,7 +311,6 @@ impl WebhookDestination {
             }
             _ => (FailureKind::Refused, ""),
         };
-        let requested = crate::retry_after::read(&response.headers, &*self.clock);
         let retry_after =
             requested.filter(|wait| kind != FailureKind::Gone && !wait.is_zero()).map(|wait| wait.min(DAY));
         Err(DeliveryFailure {

@@ -133,6 +133,19 @@ async fn transient_statuses_are_retried_after_retry_after() {
     assert!(waits.len() == 5 && waits[0] >= 3 * SECOND && waits[1] >= 20 * SECOND && waits[3] >= 7 * SECOND);
 }
 
+#[tokio::test]
+async fn forbidden_or_too_large_is_retried_only_with_retry_after() {
+    let clock = ManualClock::new();
+    let waits = record_waits(&clock);
+    let responses = [(403, Some("20.0")), (413, Some("7")), (403, None), (201, None)];
+    let (server, script) = Script::serve(&responses).await;
+    let client = client(&clock, SameKey::default().attempts(6).unwrap());
+    let response = client.post(format!("http://{server}/")).send().await.unwrap();
+    assert_eq!((response.status().as_u16(), script.keys().len()), (403, 3));
+    let waits = waits.lock().unwrap().clone();
+    assert!(waits.len() == 2 && waits[0] >= 20 * SECOND && waits[1] >= 7 * SECOND, "{waits:?}");
+}
+
 /// The clock never advances in this test, so any retry would hang.
 #[tokio::test]
 async fn permanent_status_or_long_retry_after_is_not_retried() {

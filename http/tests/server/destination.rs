@@ -235,6 +235,16 @@ async fn single_endpoint_statuses_map_to_the_documented_error_classes() {
 }
 
 #[tokio::test]
+async fn retry_after_makes_a_403_or_413_an_outage() {
+    let (mock, clock) = (Mock::new().await, ManualClock::new());
+    for response in ["403 30.0", "413 30"] {
+        let error = deliver(&mock.destination(&clock), message_with(response)).await.unwrap_err();
+        assert!(error.blame() == ErrorClass::Down && !error.to_string().contains("secret"), "{error:?}");
+    }
+    assert_eq!(error_class(&mock.destination(&clock), message_with("413")).await, Some(ErrorClass::Failed));
+}
+
+#[tokio::test]
 async fn single_url_recovers_from_a_410_without_a_restart() {
     let (mock, clock) = (Mock::new().await, ManualClock::new());
     let destination = mock.destination(&clock);
