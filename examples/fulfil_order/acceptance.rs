@@ -12,6 +12,8 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use axum::{Json, Router};
+use einmal_app::operator::{Filter, Operator};
+use einmal_app::store;
 use einmal_services::short_or_long;
 use einmal_services::wait::{until, until_async};
 use einmal_test_support::example::{Worker, program};
@@ -247,6 +249,10 @@ async fn failing_and_hanging_mail_api_delays_only_mails_and_bad_data_blocks_noth
     shop.assert_rows(orders + 1).await;
     shop.assert_mails(orders);
     assert_eq!(shop.dead_letters().await, 3);
+    let operator = Operator::new(store::inbox(shop.database.pool.clone()).await.unwrap());
+    let in_field = Filter { error: Some("data.object.customer_details".into()), ..Filter::default() };
+    assert_eq!(operator.select(&in_field).await.unwrap().len(), 1);
+    drop(operator);
     drop((first, second));
     shop.database.remove().await;
 }

@@ -68,6 +68,10 @@ fn diagnosed<T>(payload: Option<&[u8]>, parse: fn(&[u8]) -> serde_json::Result<T
         None => {
             let problem = describe_error(payload, &error);
             let line = error.line();
+            // Serde buffers the content of a tagged or untagged enum, whose errors then have no position.
+            if line == 0 {
+                return problem;
+            }
             let column = error.column();
             let path =
                 error.is_data().then(|| path::find(payload, &error, &|json| parse(json).err())).flatten();

@@ -337,3 +337,20 @@ fn form_changes_no_id_that_was_found_before() {
         assert_ne!(id(&chain.clone().or(policy), &without_header), "7");
     }
 }
+
+#[tokio::test]
+async fn error_in_a_tagged_enum_names_no_position() {
+    #[derive(serde::Deserialize)]
+    #[serde(tag = "type")]
+    enum Event {
+        Paid {
+            #[serde(rename = "cents")]
+            _cents: u64,
+        },
+    }
+    let handler = |context: Context| async move { context.json::<Event>().map(drop) };
+    let idempotent = Idempotent::new(Arc::default(), handler, settings()).unwrap();
+    let event = message(r#"{"type":"Paid","cents":"7"}"#, &[("message-id", b"1")]);
+    let error = process(&idempotent, &event).await;
+    assert!(error.contains("but found a string") && !error.contains("at line"), "{error}");
+}

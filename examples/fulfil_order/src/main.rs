@@ -30,8 +30,8 @@ use axum::routing::{get, post_service};
 use einmal_app::postgres::reject_bad_data;
 use einmal_app::webhook::{Provider, WebhookReceiver};
 use einmal_app::{
-    CancellationToken, Consumer, Failure, Job, Jobs, Json, ResultExt, Sender, Service, State, Steps,
-    check_status, handler, store,
+    CancellationToken, Consumer, Failure, Job, Jobs, Json, ResultExt, Router, Sender, Service, State, Steps,
+    Unknown, check_status, handler, store,
 };
 use reqwest::redirect::Policy;
 use serde::{Deserialize, Serialize};
@@ -43,13 +43,8 @@ const SCHEMA: &str = "SELECT pg_advisory_xact_lock(1);
     CREATE TABLE IF NOT EXISTS public.orders (session_id text PRIMARY KEY, email text, cents bigint)";
 
 #[derive(Deserialize)]
-#[serde(tag = "type")]
-enum Event {
-    #[serde(rename = "checkout.session.completed", alias = "checkout.session.async_payment_succeeded")]
-    Checkout { data: Data },
-    // Without this variant, every event of another type would become a dead letter.
-    #[serde(other)]
-    Other,
+struct Event {
+    data: Data,
 }
 
 #[derive(Deserialize)]
@@ -83,7 +78,7 @@ async fn fulfil(
     out: Sender,
     tx: &mut PgTransaction<'static>,
 ) -> Result<()> {
-    let Event::Checkout { data: Data { object: session } } = event else { return Ok(()) };
+    let session = event.data.object;
     // A delayed payment, such as a bank transfer, gets another event when it succeeds.
     if session.payment_status == "unpaid" {
         return Ok(());
@@ -140,7 +135,12 @@ async fn main() -> Result<()> {
     // Keep the names `order-mails` and `orders`: stored IDs and waiting work belong to them.
     let mails = Jobs::builder(store.clone(), "order-mails").build()?;
     let stripe = WebhookReceiver::builder(Provider::stripe([var("STRIPE_WEBHOOK_SECRET")?])?, "orders");
-    let on_event = handler(fulfil).with_state(mails.clone()).classify(reject_bad_data(&[]));
+    let on_checkout = handler(fulfil).with_state(mails.clone()).classify(reject_bad_data(&[]));
+    // With a `#[serde(tag = "type")]` enum instead of a router, a dead letter could not name the faulty field.
+    let on_event = Router::by_json_field("/type")
+        .route("checkout.session.completed", on_checkout.clone())
+        .route("checkout.session.async_payment_succeeded", on_checkout)
+        .unknown(Unknown::Skip);
     let (einmal, running) = Service::builder(store)
         .accept_webhook("/stripe", stripe, on_event)
         .consume(Consumer::jobs(&mails), handler(send_mail).with_state(api))
