@@ -111,9 +111,13 @@ async fn send_mail(Json(mail): Json<Mail>, State(api): State<MailApi>, steps: St
 
 async fn post_mail(api: MailApi, mail: &Mail, key: &str) -> Result<(), Failure> {
     let request = api.client.post(api.url).bearer_auth(api.token).header("Idempotency-Key", key);
-    let response = request.json(mail).send().await.map_err(reqwest::Error::without_url)?;
-    // This dead-letters only a mail that is itself invalid, and retries the others.
-    check_status(response.status(), response.headers())
+    match request.json(mail).send().await.map_err(reqwest::Error::without_url) {
+        // This dead-letters only a mail that is itself invalid, and retries the others.
+        Ok(response) => check_status(response.status(), response.headers()),
+        // Nothing was sent, because the client follows no redirects, so the step is not left in doubt.
+        Err(error) if error.is_connect() => Err(Failure::unavailable(error)),
+        Err(error) => Err(Failure::retry(error)),
+    }
 }
 
 fn var(name: &str) -> Result<String> {
