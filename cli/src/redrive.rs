@@ -159,8 +159,9 @@ async fn redrive(
     if selection.is_empty() {
         return dead_letters::explain_no_match(store, &filter).await.map(|()| Exit::NotDone);
     }
-    let replacement = match &args.replace_payload {
-        Some(file) => Some(payload::prepare(&store.operator, &selection, file).await?),
+    let correction = args.replace_payload.as_deref().map(payload::read).transpose()?;
+    let replacement = match &correction {
+        Some(correction) => Some(payload::prepare(&store.operator, &selection, correction).await?),
         None => None,
     };
     // Scripts compare the counts in the JSON output, so only a person gets an estimate.
@@ -268,6 +269,11 @@ async fn redrive(
     } else {
         follow::follow(global, store, ids, &mut output.redrives).await?
     };
+    if let Some(correction) = &correction
+        && let Some(redrive) = output.redrives.first()
+    {
+        payload::explain(&store.operator, &selection, redrive, correction).await;
+    }
     if *left > 0 {
         errln!("Skipped {} that can't be read.", text::count_dead_letters(left));
     }

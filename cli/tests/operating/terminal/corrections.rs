@@ -64,3 +64,30 @@ fn mistakes_change_nothing_and_name_their_cause() {
     }
     assert_eq!(payloads(&worker, ""), [TRUNCATED, "{"]);
 }
+
+#[test]
+fn correction_that_fails_prints_its_new_error() {
+    let mut worker = TestWorker::empty();
+    worker.identify = Identify::new([IdSource::json_pointer("/id")]);
+    worker.start();
+    worker.deliver_record("", "", TRUNCATED);
+    let correction = file(r#"{"id":"m-1"}"#);
+    let shown =
+        worker.expect_exit(3, &format!("redrive --yes --replace-payload {}", correction.path().display()));
+    assert!(
+        shown.contains("The correction has failed: no rate for m-1") && !shown.contains("UTF-16"),
+        "{shown}"
+    );
+}
+
+#[test]
+fn correction_in_utf_16_gets_the_advice_to_save_it_as_utf_8() {
+    let mut worker = worker();
+    worker.deliver_record("", "", TRUNCATED);
+    let correction = file("");
+    let utf16: Vec<u8> = "\u{feff}{\"id\":\"m-1\"}".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    std::fs::write(&correction, utf16).unwrap();
+    let shown =
+        worker.expect_exit(3, &format!("redrive --yes --replace-payload {}", correction.path().display()));
+    assert!(shown.contains("it is UTF-16") && shown.contains("Save it as UTF-8"), "{shown}");
+}
