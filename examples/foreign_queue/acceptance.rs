@@ -58,13 +58,17 @@ impl Site {
             self.channel.queue_declare(name, durable, Default::default()).await.unwrap().consumer_count() == 0
         })
         .await;
+        let mut replica = self.spawn();
+        replica.until("the subscription", |replica| replica.has_logged("consuming the queue"));
+        replica
+    }
+
+    fn spawn(&self) -> Worker {
         let mut command = program(env!("CARGO_BIN_EXE_example-foreign-queue"));
         command.env("AMQP_URL", &self.broker).env("QUEUE", &self.queue);
         // sqlx warns about anything slow, which depends on the machine's load and on the locks that the tests hold.
         command.env("RUST_LOG", "info,sqlx::query=error,sqlx::pool::acquire=error");
-        let mut replica = Worker::spawn(command.env("DATABASE_URL", &self.database.url));
-        replica.until("the subscription", |replica| replica.has_logged("consuming the queue"));
-        replica
+        Worker::spawn(command.env("DATABASE_URL", &self.database.url))
     }
 
     async fn publish(&self, body: &str) {
@@ -268,5 +272,23 @@ async fn overtaken_event_is_dead_lettered_and_a_duplicate_with_an_expired_id_is_
     assert_eq!(site.history().await[&0], [1, 3, 4]);
     assert_eq!(site.database.number("SELECT version FROM public.orders").await, 4);
     stop(replica);
+    site.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_replicas_survive_a_concurrent_first_start() {
+    let Some(site) = Site::create().await else { return };
+    // This stalls one replica between its two tables, until the other replica has begun to create them too.
+    let mut obstacle = site.database.pool.begin().await.unwrap();
+    obstacle.execute("CREATE TABLE public.order_history ()").await.unwrap();
+    let replicas = [site.spawn(), site.spawn()];
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
+                   AND wait_event_type = 'Lock'";
+    until_async("both replicas to wait", TIMEOUT, async || site.database.number(waiting).await == 2).await;
+    obstacle.rollback().await.unwrap();
+
+    for mut replica in replicas {
+        replica.until("the start", |replica| replica.has_logged("the service has started"));
+    }
     site.remove().await;
 }

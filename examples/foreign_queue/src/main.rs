@@ -23,7 +23,8 @@ use einmal_app::postgres::reject_bad_data;
 use einmal_app::{Failure, Json, RabbitMq, Service, handler, store};
 use sqlx::{PgPool, PgTransaction};
 
-const SCHEMA: &str = "
+// The lock lets replicas start concurrently.
+const SCHEMA: &str = "SELECT pg_advisory_xact_lock(hashtext('orders schema'));
     CREATE TABLE IF NOT EXISTS public.orders (
         order_id bigint PRIMARY KEY, version bigint NOT NULL,
         status text NOT NULL CONSTRAINT known_status CHECK (status IN ('placed', 'paid', 'shipped')));

@@ -1,3 +1,5 @@
+-- The lock lets replicas start concurrently.
+SELECT pg_advisory_xact_lock(hashtext('saas schema'));
 CREATE TABLE IF NOT EXISTS public.tenants (
     name text PRIMARY KEY,
     api_key text NOT NULL UNIQUE DEFAULT gen_random_uuid(),

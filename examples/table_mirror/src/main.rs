@@ -43,9 +43,9 @@ use einmal_app::{Context, Failure, Kafka, Policy, Service, State, handler, store
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-// Move this into your migrations.
-const SCHEMA: &str =
-    "CREATE TABLE IF NOT EXISTS public.mirrored (id bigint PRIMARY KEY, version bigint NOT NULL)";
+// Move this into your migrations. The lock lets replicas start concurrently.
+const SCHEMA: &str = "SELECT pg_advisory_xact_lock(hashtext('mirrored'));
+    CREATE TABLE IF NOT EXISTS public.mirrored (id bigint PRIMARY KEY, version bigint NOT NULL)";
 
 // Returns each row's last change, unless a newer one is known. An equal version is a retry or a redrive.
 const REMEMBER: &str = "INSERT INTO public.mirrored (id, version)
@@ -163,7 +163,7 @@ fn variable(name: &str) -> anyhow::Result<String> {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let pool = sqlx::PgPool::connect(&variable("DATABASE_URL")?).await?;
-    sqlx::query(SCHEMA).execute(&pool).await?;
+    sqlx::raw_sql(SCHEMA).execute(&pool).await?;
     // A followed redirect can turn the POST into a GET, which applies nothing.
     let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
     let mirror = Mirror {
