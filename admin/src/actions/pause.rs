@@ -1,5 +1,6 @@
 //! The actions that pause and resume the workers of a scope.
 
+use axum::http::StatusCode;
 use axum::response::Response;
 use einmal::Scope;
 use maud::{Markup, html};
@@ -54,13 +55,28 @@ pub(crate) async fn confirm_resume(context: RequestContext) -> PageResult {
 
 pub(crate) async fn pause(context: RequestContext) -> PageResult {
     let actor = context.actor()?;
-    context.operator().pause(&scope(&context)?, &actor).await?;
+    let scope = scope(&context)?;
+    if !context.operator().pause(&scope, &actor).await? {
+        let pauses = context.operator().pauses().await?;
+        let pause = pauses.iter().find(|pause| pause.scope == scope);
+        let who = pause.map_or("another operator", |pause| pause.actor.who.as_str());
+        let message = format!(
+            "Already paused by {who}. Your reason was not stored, and any operator can resume the scope."
+        );
+        return Err(Problem::new(StatusCode::CONFLICT, "Nothing was done", message));
+    }
     Ok(redirect_with_notice("overview", Params::default(), "pause"))
 }
 
 pub(crate) async fn resume(context: RequestContext) -> PageResult {
     let actor = context.actor()?;
-    context.operator().resume(&scope(&context)?, &actor).await?;
+    if !context.operator().resume(&scope(&context)?, &actor).await? {
+        return Err(Problem::new(
+            StatusCode::CONFLICT,
+            "Nothing was done",
+            "This scope is no longer paused.",
+        ));
+    }
     Ok(redirect_with_notice("overview", Params::default(), "resume"))
 }
 
@@ -74,7 +90,7 @@ fn confirmation(context: &RequestContext, scope: &Scope, action: &str, effect: M
         effect,
         fields: html! {},
         target: Params::new("scope", scope.as_str()).link(&action.to_lowercase()),
-        // No digest is needed, because both actions are idempotent.
+        // No digest is needed, because both actions check the state themselves.
         digest: String::new(),
         cancel: "overview".to_owned(),
         is_destructive: false,

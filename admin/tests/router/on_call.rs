@@ -7,7 +7,7 @@ use einmal::jobs::{Job, Jobs};
 use einmal::{Backoff, Context, Failure, Policy};
 use einmal_services::wait::until_async;
 
-use crate::fixture::{Fixture, confirm, get, open, send};
+use crate::fixture::{Fixture, confirm, get, open, post, send};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -159,4 +159,20 @@ async fn message_shows_the_actions_on_its_group() {
         assert_eq!(text.contains("2 dead letters with"), is_archived, "{text}");
         assert_eq!(text.contains(&format!("the group {group}")), is_retried, "{text}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_pause_names_the_first_operator_and_second_resume_does_nothing() {
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    let scope = einmal::Scope::new("orders").unwrap();
+    let ada = einmal::operator::Actor::new("ada", "");
+    assert!(fixture.operator.pause(&scope, &ada).await.unwrap());
+    confirm(&router, "/pause?scope=orders", "")
+        .await
+        .assert_shows(&["Already paused by ada", "Nothing was done"]);
+
+    let (path, body) = open(&router, "/resume?scope=orders").await.confirm_request();
+    assert!(fixture.operator.resume(&scope, &ada).await.unwrap());
+    send(&router, post(&path), &body).await.assert_shows(&["no longer paused", "Nothing was done"]);
 }
