@@ -52,7 +52,11 @@ impl RequestContext {
         if !self.can_operate() {
             return Err(Problem::forbidden("You have read-only access."));
         }
-        Ok(Actor::new(&self.access.who, self.form.get("why").unwrap_or_default().trim()))
+        let why = self.form.get("why").map(str::trim);
+        if why == Some("") {
+            return Err(Problem::invalid("The reason has only spaces. Nothing was done."));
+        }
+        Ok(Actor::new(&self.access.who, why.unwrap_or_default()))
     }
 
     pub(crate) fn require_payload_access(&self) -> Result<(), Problem> {

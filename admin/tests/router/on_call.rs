@@ -176,3 +176,16 @@ async fn second_pause_names_the_first_operator_and_second_resume_does_nothing() 
     assert!(fixture.operator.resume(&scope, &ada).await.unwrap());
     send(&router, post(&path), &body).await.assert_shows(&["no longer paused", "Nothing was done"]);
 }
+
+#[tokio::test]
+async fn reason_of_spaces_is_refused() {
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    let before = fixture.state().await;
+    for page in fixture.confirmation_paths().await {
+        let (path, body) = open(&router, &page).await.confirm_request();
+        let reply = send(&router, post(&path), &body.replace("it+is+fixed", "+++")).await;
+        assert_eq!(reply.status, 400, "{page}");
+    }
+    assert_eq!(fixture.state().await, before);
+}
