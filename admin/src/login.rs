@@ -53,14 +53,16 @@ fn session(site: &Site, request: &Parts) -> Option<Session> {
 /// Returns the login form instead of the requested page. A successful login redirects to that page.
 pub(crate) fn prompt(site: &Site, request: &Parts) -> Response {
     let wanted = request.uri.path_and_query().filter(|_| request.method.is_safe());
-    form(site, wanted.map_or("", |wanted| wanted.as_str().trim_start_matches('/')), false)
+    let error = (!request.method.is_safe())
+        .then_some("Nothing was done, because your session has ended. Log in, and repeat the action.");
+    form(site, wanted.map_or("", |wanted| wanted.as_str().trim_start_matches('/')), error)
 }
 
-fn form(site: &Site, next: &str, shows_token_error: bool) -> Response {
+fn form(site: &Site, next: &str, error: Option<&str>) -> Response {
     let body = html! {
         form.card.narrow method="post" action="login" {
             h1 { "Log in" }
-            @if shows_token_error { p.notice.bad role="alert" { "The token is not valid." } }
+            @if let Some(error) = error { p.notice.bad role="alert" { (error) } }
             input type="hidden" name="next" value=(next);
             label { "Token" input type="password" name="token" required autofocus autocomplete="current-password"; }
             label {
@@ -91,7 +93,7 @@ pub(crate) async fn log_in(State(site): State<Arc<Site>>, request: Request) -> R
         }
         None => {
             tracing::warn!("admin login refused: invalid token");
-            form(&site, next, true)
+            form(&site, next, Some("The token is not valid."))
         }
     }
 }

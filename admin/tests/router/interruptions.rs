@@ -124,7 +124,7 @@ async fn expired_session_changes_nothing_and_a_new_login_returns_to_the_page() {
     clock.advance(Duration::from_secs(1));
     let refused = session.submit(&router, &confirmation).await;
     assert_eq!((refused.status, fixture.state().await), (401, before));
-    refused.assert_shows(&["Log in"]);
+    refused.assert_shows(&["Log in", "Nothing was done, because your session has ended"]);
 
     let prompt = session.get(&router, "/keys?state=completed").await;
     assert_eq!(prompt.status, 401);
