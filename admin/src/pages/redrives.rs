@@ -52,6 +52,10 @@ pub(crate) fn summary(
         RedriveState::Done if redrive.counts.under_way > 0 => {
             ("warn", "done", "Some messages had no outcome yet. They become dead letters again if they fail.")
         }
+        RedriveState::Done if redrive.counts.failed > 0 && redrive.counts.done == 0 => {
+            ("bad", "failed", "Every message that ran failed again, and is still a dead letter.")
+        }
+        RedriveState::Done if redrive.counts.failed > 0 || redrive.counts.refused > 0 => ("warn", "done", ""),
         RedriveState::Done => ("good", "done", ""),
         RedriveState::Halted => (
             "bad",

@@ -10,6 +10,7 @@ use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use einmal::worker::CircuitBreaker;
 use einmal::{Context, Failure, MemoryStore, Scope, Timestamp};
 use einmal_admin::Admin;
+use einmal_services::wait::until_async;
 use einmal_testkit::ManualClock;
 
 use crate::fixture::{Fixture, NAME, TOKEN, as_reader, confirm, get, post, send};
@@ -164,4 +165,23 @@ async fn overview_says_that_no_worker_is_running_while_only_routes_run() {
     (0..3).for_each(|_| endpoint.record_failure(&crate::fixture::key("a"), "the bank is down"));
     let page = send(&router(Operator::new(store)), get("/overview?wait=1"), "").await;
     page.assert_shows(&["the bank is down", "No worker is running. A redrive waits"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn redrive_in_which_everything_failed_has_a_red_badge() {
+    let store = MemoryStore::default();
+    let operator = Operator::new(store.clone());
+    let jobs = Jobs::builder(store, "emails").build().unwrap();
+    let worker = jobs.worker().handle(|_: Context| async { Err::<(), _>(Failure::reject("bug")) }).unwrap();
+    jobs.enqueue(Job::new("a", "")).await.unwrap();
+    tokio::spawn(async move { worker.run(Default::default()).await });
+    let timeout = Duration::from_secs(60);
+    let select = async || operator.select(&Filter::default()).await.unwrap();
+    until_async("the dead letter", timeout, async || !select().await.is_empty()).await;
+    operator.redrive(&select().await, &RedriveOptions::default(), &Actor::new("ada", "")).await.unwrap();
+    let has_ended = async || operator.redrives().await.unwrap().iter().any(|one| one.state.has_ended());
+    until_async("the redrive", timeout, has_ended).await;
+
+    let page = send(&router(operator.clone()), get("/overview"), "").await;
+    assert!(page.after(r#"id="finished""#).contains(r#""badge bad">failed<"#), "{}", page.text);
 }
