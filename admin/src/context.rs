@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use einmal::operator::{Actor, Operator};
 use einmal::{DedupKey, MessageId, Scope};
 use maud::{Markup, html};
@@ -15,6 +15,7 @@ use crate::admin::Site;
 use crate::layout::Layout;
 use crate::params::Params;
 use crate::problem::Problem;
+use crate::text::long_text;
 
 pub(crate) type PageResult = Result<Response, Problem>;
 
@@ -77,6 +78,18 @@ impl RequestContext {
         let both = self.scope()?.zip(self.id("id")?);
         both.map(|(scope, id)| DedupKey::new(scope, id))
             .ok_or_else(|| Problem::invalid("A scope and a message ID are required."))
+    }
+
+    /// Shows an input error above the `form` that caused it, so that the user's entries are not lost.
+    pub(crate) fn form_with_error(&self, problem: Problem, tab: &str, form: &Markup) -> PageResult {
+        let Some(error) = problem.input_error() else { return Err(problem) };
+        let title = "Invalid filter";
+        let body = html! {
+            h1 { (title) }
+            p.notice.bad role="alert" { (long_text(error)) }
+            (form)
+        };
+        Ok((StatusCode::BAD_REQUEST, self.page(title, tab, &body)).into_response())
     }
 
     /// Renders `body` as a full page. `tab` is the path of the navigation tab to highlight.

@@ -168,11 +168,11 @@ pub(crate) fn chips(filter: &Filter, params: &Params, groups: &[Group]) -> Marku
     }
 }
 
-pub(crate) fn form(context: &RequestContext) -> Markup {
+pub(crate) fn form(context: &RequestContext, is_open: bool) -> Markup {
     let query = &context.query;
     let zone = ZONE.name(context.operator().now());
     html! {
-        details.card {
+        details.card open[is_open] {
             summary { "Filter" }
             form.fields action="letters" {
                 (hidden_fields(&query.only(&["archived", "group", "letter"])))

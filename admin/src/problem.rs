@@ -33,6 +33,11 @@ impl Problem {
         Self::new(StatusCode::NOT_FOUND, "Not found", message)
     }
 
+    /// Returns the message if the user can correct the request.
+    pub(crate) fn input_error(&self) -> Option<&str> {
+        (self.status == StatusCode::BAD_REQUEST).then_some(self.message.as_str())
+    }
+
     pub(crate) fn page(&self, layout: &Layout<'_>) -> Response {
         let body = html! {
             section.card.narrow {

@@ -23,7 +23,8 @@ const MAX_SPLIT_GROUPS: usize = 1000;
 pub(crate) const EXCERPT_SIZE: usize = 20;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    with_progress(context, render).await
+    let result = with_progress(context.clone(), render).await;
+    result.or_else(|problem| context.form_with_error(problem, "letters", &filter::form(&context, true)))
 }
 
 async fn render(context: RequestContext) -> PageResult {
@@ -67,7 +68,7 @@ async fn render(context: RequestContext) -> PageResult {
                 a href=(params.only(&["archived"]).link("letters")) { "Clear the filter" }
             }
         }
-        (filter::form(&context))
+        (filter::form(&context, false))
         section.card #groups {
             h2 { "By error" }
             @if groups.is_empty() {

@@ -86,3 +86,13 @@ async fn unavailable_store_gives_a_503_page() {
         assert!(page.text.contains("The store is unavailable") && page.text.contains(NAME));
     }
 }
+
+#[tokio::test]
+async fn invalid_filter_is_shown_with_its_form() {
+    let router = Fixture::new().await.router();
+    let page = send(&router, get("/letters?error=timeout&since=soon"), "").await;
+    assert_eq!(page.status, 400);
+    page.assert_shows(&["is invalid"]);
+    let form = page.after(r#"<details class="card" open>"#);
+    assert!(form.contains(r#"value="timeout""#) && form.contains(r#"value="soon""#), "{form}");
+}
