@@ -50,7 +50,7 @@ async fn audit(
 async fn find(context: &RequestContext) -> Result<DeadLetterInfo, Problem> {
     let dead_letter = filter::operator(context)?.dead_letters(&filter::read(context)?, 1).await?.pop();
     dead_letter.ok_or_else(|| {
-        Problem::missing("This dead letter was not found. It may have been redriven or archived.")
+        Problem::missing("This dead letter was not found. It may have been redriven, archived or deleted.")
     })
 }
 

@@ -72,7 +72,10 @@ async fn render(context: RequestContext) -> PageResult {
         section.card #groups {
             h2 { "By error" }
             @if groups.is_empty() {
-                p.empty { "No dead letters match. Run einmal collect to import dead letters that exist only in a broker." }
+                p.empty {
+                    "No dead letters match."
+                    @if !filter.archived { " Run einmal collect to import dead letters that exist only in a broker." }
+                }
             }
             @for group in group_pager.slice(&groups) { (groups::row(&context, group, groups.len() == 1)) }
             (group_pager.links(groups.len(), &paging, "letters", "groups"))

@@ -2,7 +2,9 @@
 
 use einmal::__private::{WaitingMessages, entry_of, find_waiting, group_actions, is_cancelled};
 use einmal::Timestamp;
-use einmal::operator::{Key, PastRedrive, StepInfo, StoredMessage, error_heading};
+use einmal::operator::{
+    AuditEntry, Key, KeyHistory, Operator, PastRedrive, StepInfo, StoredMessage, error_heading,
+};
 use einmal::store::State;
 use maud::{Markup, html};
 
@@ -12,9 +14,11 @@ use crate::components::{cell, facts, table, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
+use crate::problem::Problem;
 use crate::text::{count, long_text, number, reason_label, relative_time_and_date, short_text};
 
 const MAX_AUDIT_ENTRIES: usize = 20;
+const MAX_SEARCHED_AUDIT_ENTRIES: usize = 10_000;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     with_progress(context, render).await
@@ -45,14 +49,10 @@ async fn render(context: RequestContext) -> PageResult {
     let is_outgoing = history.key.is_none()
         && (entry.is_some_and(|entry| entry.key.is_none())
             || current.is_some_and(|current| current.key.is_none()));
+    let missing = explain_missing_dead_letter(operator, &history).await?;
     let body = html! {
         (heading)
-        @if current.is_none() && history.key.as_ref().is_some_and(|key| key.state == State::Failed && !is_cancelled(key)) {
-            p.notice.warn {
-                "This message failed, but its dead letter is not in the store. If the broker's dead-letter queue has it, "
-                "import it with einmal collect. You can then redrive it here."
-            }
-        }
+        @if let Some(explanation) = missing { p.notice.warn { (explanation) } }
         section.card #key {
             h2 { "Current state" }
             @match &history.key {
@@ -97,6 +97,32 @@ async fn render(context: RequestContext) -> PageResult {
         @if context.can_operate() && !is_outgoing { (decide::card(&key, history.key.as_ref())) }
     };
     Ok(context.page("Message", "keys", &body))
+}
+
+/// Explains why a failed message has no dead letter, if it has none.
+async fn explain_missing_dead_letter(
+    operator: &Operator,
+    history: &KeyHistory,
+) -> Result<Option<&'static str>, Problem> {
+    let failed = history.key.as_ref().filter(|key| key.state == State::Failed && !is_cancelled(key));
+    let Some(failed) = failed.filter(|_| history.letters.is_empty()) else { return Ok(None) };
+    let failed_at = failed.ended_at.unwrap_or(failed.first_at);
+    let is_later_deletion = |entry: &AuditEntry| entry.action == "delete" && entry.at >= failed_at;
+    if history.audit.iter().any(is_later_deletion) {
+        return Ok(Some("This message failed, and an operator has deleted its dead letter."));
+    }
+    // The deletion of several dead letters does not record their IDs.
+    let audit = operator.audit(MAX_SEARCHED_AUDIT_ENTRIES).await?;
+    if audit.iter().any(|entry| is_later_deletion(entry) && entry.key.is_none()) {
+        return Ok(Some(
+            "This message failed, but its dead letter is not in the store. It may be among those that an operator \
+             has deleted since, as the audit log shows.",
+        ));
+    }
+    Ok(Some(
+        "This message failed, but its dead letter is not in the store. If the broker's dead-letter queue has it, \
+         import it with einmal collect. You can then redrive it here.",
+    ))
 }
 
 fn stored_card(context: &RequestContext, stored: &StoredMessage) -> Markup {

@@ -189,3 +189,29 @@ async fn reason_of_spaces_is_refused() {
     }
     assert_eq!(fixture.state().await, before);
 }
+
+#[tokio::test]
+async fn deleted_dead_letter_is_not_said_to_be_in_a_broker() {
+    for (ids, explanation) in
+        [(&["x"][..], "has deleted its dead letter"), (&["x", "y"][..], "may be among those")]
+    {
+        let fixture = Fixture::new().await;
+        let router = fixture.router();
+        let jobs = Jobs::builder(fixture.store.clone(), "invoices").build().unwrap();
+        jobs.enqueue_all(ids.iter().map(|id| Job::new(*id, ""))).await.unwrap();
+        let worker =
+            jobs.worker().handle(|_: Context| async { Err::<(), _>(Failure::reject("bug")) }).unwrap();
+        tokio::spawn(async move { worker.run(Default::default()).await });
+        let is_empty = async || {
+            fixture.operator.entries("jobs:invoices", None, None, 9).await.unwrap().entries.is_empty()
+        };
+        until_async("the dead letters", TIMEOUT, is_empty).await;
+        confirm(&router, "/move?action=archive&scope=jobs:invoices", "").await;
+        confirm(&router, "/move?action=delete&archived=1&scope=jobs:invoices", "").await;
+
+        let page = open(&router, "/message?scope=jobs:invoices&id=x").await;
+        page.assert_shows(&[explanation]);
+        let archive = open(&router, "/letters?archived=1&scope=jobs:invoices").await;
+        assert!(!page.text.contains("einmal collect") && !archive.text.contains("einmal collect"));
+    }
+}
