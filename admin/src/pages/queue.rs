@@ -4,8 +4,8 @@ mod retries;
 
 use axum::response::{IntoResponse, Redirect};
 use einmal::__private::{find_scope, is_destination};
-use einmal::Timestamp;
-use einmal::operator::{EntryState, QueueEntry, error_heading};
+use einmal::operator::{EntryState, Operator, QueueEntry, error_heading};
+use einmal::{Scope, Timestamp};
 use maud::{Markup, html};
 
 use crate::components::{badge, cell, message_link, table};
@@ -43,11 +43,10 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         Some(group) => context.operator().group_entries(queue, group, query.get("after"), PAGE_SIZE).await?,
         None => context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?,
     };
-    if page.entries.is_empty() && !queue.contains(':') {
-        let found = find_scope(context.operator(), queue).await?;
-        if found.starts_with("jobs:") {
-            return Ok(Redirect::to(&query.only(&PARAMS).with("queue", found).link("queue")).into_response());
-        }
+    if page.entries.is_empty()
+        && let Some(found) = find_other_name(context.operator(), queue).await?
+    {
+        return Ok(Redirect::to(&query.only(&PARAMS).with("queue", found).link("queue")).into_response());
     }
     let rows = page.entries.iter().map(|entry| {
         [
@@ -89,6 +88,24 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         }
     };
     Ok(context.page("Queue", "queues", &body))
+}
+
+/// Returns the queue that `name` stands for, if it is a consumer's scope, or a job queue's name without the prefix.
+async fn find_other_name(operator: &Operator, name: &str) -> Result<Option<String>, Problem> {
+    let queues = operator.overview().await?.queues;
+    if queues.iter().any(|queue| queue.name == name) {
+        return Ok(None);
+    }
+    if let Some(scope) = Scope::stored(name.trim())
+        && let Some(queue) = queues.into_iter().find(|queue| queue.belongs_to(&scope))
+    {
+        return Ok(Some(queue.name));
+    }
+    if name.contains(':') {
+        return Ok(None);
+    }
+    let found = find_scope(operator, name).await?;
+    Ok(found.starts_with("jobs:").then_some(found))
 }
 
 /// Links the entry's ID to its page. The scope of an outbox message is its queue.

@@ -160,3 +160,9 @@ async fn paused_job_queue_is_called_paused_whatever_its_prefix() {
         assert!(!overview.contains("no worker or relay"), "{overview}");
     }
 }
+
+#[tokio::test]
+async fn queue_of_a_consumer_is_found_by_its_scope() {
+    let reply = send(&Fixture::new().await.router(), get("/queue?queue=orders"), "").await;
+    assert_eq!(reply.header("location"), "queue?queue=consumer%3Aorders");
+}
