@@ -120,7 +120,10 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
         EntryState::Waiting => {
             ("", entry.since.map(|since| html! { "for " (format_duration(now.since(since))) }))
         }
-        EntryState::Scheduled => ("", entry.due_at.map(|at| html! { "due " (relative_time(at, now)) })),
+        EntryState::Scheduled => {
+            let label = if entry.last_error.is_some() { "due at the latest " } else { "due " };
+            ("", entry.due_at.map(|at| html! { (label) (relative_time(at, now)) }))
+        }
         EntryState::Running => ("busy", None),
         EntryState::Holding => return badge("warn", "holding dead letter"),
     };

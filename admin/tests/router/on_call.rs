@@ -215,3 +215,11 @@ async fn deleted_dead_letter_is_not_said_to_be_in_a_broker() {
         assert!(!page.text.contains("einmal collect") && !archive.text.contains("einmal collect"));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn next_attempt_of_a_retry_is_shown_as_a_limit() {
+    let router = with_retrying_job().await.router();
+    open(&router, "/queue?queue=jobs:invoices")
+        .await
+        .assert_shows(&["At the latest in ", "due at the latest in "]);
+}

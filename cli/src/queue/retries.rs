@@ -78,7 +78,7 @@ fn table(groups: &[RetryGroup], now: Timestamp) -> String {
             group.count.to_string(),
             group.held.to_string(),
             text::short_duration(now.since(group.since)),
-            if group.due_at > now { text::relative_time(group.due_at, now) } else { "now".to_owned() },
+            next_attempt(group, now),
             group.cause().to_owned(),
         ]
     };
@@ -88,6 +88,15 @@ fn table(groups: &[RetryGroup], now: Timestamp) -> String {
         lines.push(format!("Showing the largest {MAX_GROUPS} of {} groups.", groups.len()));
     }
     lines.join("\n")
+}
+
+/// A worker retries failed messages early to test whether their cause is gone, so their time is only a limit.
+fn next_attempt(group: &RetryGroup, now: Timestamp) -> String {
+    if group.due_at <= now {
+        return "now".to_owned();
+    }
+    let limit = if group.error.is_some() { "at the latest " } else { "" };
+    format!("{limit}{}", text::relative_time(group.due_at, now))
 }
 
 pub(super) async fn change(

@@ -1,6 +1,7 @@
 //! The retrying messages of a queue, grouped by error.
 
 use einmal::__private::{describe_holders, stranded_remedy};
+use einmal::Timestamp;
 use einmal::operator::{Retries, RetryGroup};
 use maud::{Markup, html};
 
@@ -21,7 +22,7 @@ pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: 
             cell(number(group.count)),
             cell(number(group.held)),
             cell(format_duration(now.since(group.since))),
-            if group.due_at > now { relative_time(group.due_at, now) } else { cell("now") },
+            next_attempt(group, now),
             html! {
                 @if context.can_operate() {
                     a.button href=(params.link("retry-group")) { "Retry now…" } " "
@@ -43,4 +44,12 @@ pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: 
             }
         }
     }
+}
+
+/// A worker retries failed messages early to test whether their cause is gone, so their time is only a limit.
+pub(crate) fn next_attempt(group: &RetryGroup, now: Timestamp) -> Markup {
+    if group.due_at <= now {
+        return cell("now");
+    }
+    html! { @if group.error.is_some() { "At the latest " } (relative_time(group.due_at, now)) }
 }

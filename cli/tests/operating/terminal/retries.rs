@@ -119,6 +119,7 @@ fn retrying_messages_are_listed_dead_lettered_erased_and_retried() {
         let mut test = incident(&deployment);
         let shows = |line: &str, parts: &[&str]| assert_contains(&test.expect_exit(0, line), parts);
         shows("queue retries", &["consumer:orders: 3 retrying", "2 held", "no rate for", "refused"]);
+        shows("queue retries", &["at the latest in "]);
         shows("queue list orders", &["held by tax-1001", "scheduled"]);
         shows("get good-a", &["held by tax-1001"]);
         shows("get mail", &["the queue consumer:orders", "<b>refused"]);
