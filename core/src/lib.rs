@@ -210,6 +210,7 @@ pub mod __private {
     pub use crate::operator::queues::locate::{WaitingMessages, entry_of, find_waiting};
     pub use crate::operator::queues::release::{count_held_keys, release_held};
     pub use crate::operator::queues::retire::dead_letter_stranded;
+    pub use crate::operator::queues::retries::sample_all_retries;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
     pub use crate::operator::queues::{ONLY_COPY_WARNING, is_destination, is_only_copy, shell_word};
     pub use crate::operator::redrive::candidate::parked_again;

@@ -1,14 +1,16 @@
-//! The overview page: redrives, alerts and workers first, then the dead letters by error and the charts. `live.js`
-//! polls it.
+//! The overview page: redrives, alerts and workers first, then the retries and dead letters by error, and the
+//! charts. `live.js` polls it.
 
 mod activity;
 mod alerts;
 pub(crate) mod endpoints;
 mod errors;
+mod retries;
 mod workers;
 
 use std::time::Duration;
 
+use einmal::__private::sample_all_retries;
 use einmal::operator::{OperatorError, Overview, Period, Report};
 use maud::{Markup, html};
 use tokio::time::timeout;
@@ -35,10 +37,11 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let limit = if query.get("wait").is_some() { REFRESH_TIMEOUT } else { LOAD_TIMEOUT };
     // Read redrives first, so that the counts no longer include the dead letters of a redrive that is shown as done.
     let redrives = operator.redrives().await?;
-    let (overview, pauses, status, groups, history, projection) = tokio::join!(
+    let (overview, pauses, status, retrying, groups, history, projection) = tokio::join!(
         operator.overview(),
         operator.pauses(),
         timeout(limit, operator.worker_status()),
+        timeout(limit, Box::pin(sample_all_retries(operator))),
         timeout(limit, Box::pin(errors::read(operator, axis))),
         timeout(limit, operator.activity(period)),
         timeout(limit, operator.projection()),
@@ -47,6 +50,8 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let pauses = pauses?;
     let paused = super::queues::paused(operator, &overview.queues, &pauses).await?;
     let status = status.ok();
+    let retrying = retrying.ok();
+    let has_no_retries = matches!(&retrying, Some(Ok(queues)) if queues.is_empty());
     let groups = groups.ok();
     let projection = projection.ok().and_then(Result::ok).flatten();
     let known_status = status.as_ref().and_then(|status| status.as_ref().ok());
@@ -75,6 +80,10 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 (section(&context, &status, |status| workers::render(&context, status, &pauses, &overview.queues)))
             }
             @if let Some(status) = known_status { (endpoints::render(status, &pauses)) }
+            section.card #retry-errors hidden[has_no_retries] {
+                h2 { "Retries by error" }
+                (section(&context, &retrying, |queues| retries::render(queues, operator.now())))
+            }
             section.card #errors {
                 .heading { h2 { "Dead letters by error" } (activity::periods(query, period, "errors")) }
                 @if let Some(progress) = operator.indexing().filter(|_| groups.is_none()) { p { (progress) } }

@@ -1,6 +1,6 @@
 //! The page of one queue: its waiting, scheduled and running messages.
 
-mod retries;
+pub(super) mod retries;
 
 use axum::response::{IntoResponse, Redirect};
 use einmal::__private::{find_scope, is_destination};

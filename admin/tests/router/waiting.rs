@@ -160,3 +160,15 @@ async fn destination_is_not_called_paused_and_its_groups_are_not_dead_lettered()
     }
     assert_eq!(fixture.state().await, before);
 }
+
+#[tokio::test]
+async fn overview_counts_the_retries_of_each_error_and_what_they_hold() {
+    let fixture = Fixture::new().await;
+    refused_messages(&fixture).await;
+    let page = open(&fixture.router(), "/overview?wait=1").await;
+    let (card, _) = page.after(r#"id="retry-errors""#).split_once("</section>").unwrap();
+    assert!(card.contains("out of stock") && card.contains("queue?queue=out&amp;group="), "{card}");
+    for column in ["Messages", "Held"] {
+        assert!(card.contains(&format!(r#"data-label="{column}" class="number"><div>1<"#)), "{card}");
+    }
+}

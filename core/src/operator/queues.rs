@@ -14,7 +14,7 @@ pub(crate) mod locate;
 pub(crate) mod outbox_holds;
 pub(crate) mod release;
 pub(crate) mod retire;
-mod retries;
+pub(crate) mod retries;
 mod retry_actions;
 pub(crate) mod stranded;
 pub(crate) mod subscriptions;

@@ -21,7 +21,7 @@ use crate::operator::grouping::Pattern;
 use crate::operator::{Operator, Report, Result, join_calls, pause};
 use crate::queue_format::empty_key_order;
 use crate::store::queue::{Counts, QueueName};
-use crate::store::system_tables::{find, is_job_queue, is_queue_of, queue_scope};
+use crate::store::system_tables::{find, is_internal, is_job_queue, is_queue_of, queue_scope};
 
 /// A consumer reads its queue only while that has entries, and needs a moment to notice the first.
 const WORKER_EXPECTED_AFTER: Duration = Duration::from_secs(5);
@@ -194,6 +194,26 @@ fn waits_for(all: &[Counts], stored: &Counts, is_destination: bool) -> Reason {
     } else {
         Reason::Handler
     }
+}
+
+/// Returns the retries of every queue that has some, from samples that are small enough to read every few seconds.
+///
+/// # Errors
+/// When the store fails.
+pub async fn sample_all_retries(operator: &Operator) -> Result<Vec<Retries>> {
+    let all = operator.store.all_counts().await?;
+    let mut found = Vec::new();
+    for counts in &all {
+        if counts.waiting == 0 || is_internal(&counts.queue) {
+            continue;
+        }
+        let scan = BlockedScan::for_report(operator, &counts.queue);
+        let retries = operator.summarize(&all, &counts.queue, scan, |_| true).await?;
+        if !retries.groups.is_empty() {
+            found.push(retries);
+        }
+    }
+    Ok(found)
 }
 
 impl StoredEntry {

@@ -1,0 +1,41 @@
+//! The overview's groups of retrying messages. They show an error hours before it causes a dead letter.
+
+use std::cmp::Reverse;
+
+use einmal::Timestamp;
+use einmal::operator::{Retries, RetryCounts, RetryGroup};
+use maud::{Markup, html};
+
+use crate::components::{cell, table};
+use crate::pages::queue::retries::next_attempt;
+use crate::params::Params;
+use crate::text::{number, short_text};
+
+const MAX_GROUPS: usize = 5;
+
+pub(super) fn render(queues: &[Retries], now: Timestamp) -> Markup {
+    let mut groups = Vec::new();
+    for retries in queues {
+        groups.extend(retries.groups.iter().map(|group| (&retries.counts, group)));
+    }
+    groups.sort_by_key(|(_, group)| (group.error.is_none(), Reverse(group.count)));
+    let rows = groups.iter().take(MAX_GROUPS).map(|(counts, group)| row(counts, group, now));
+    html! {
+        (table(["Error", "Queue", "#Messages", "#Held", "#Next attempt"], rows, "No message waits for a retry."))
+        @if groups.len() > MAX_GROUPS {
+            p.quiet { "There are " (number(groups.len() as u64)) " groups. " a href="queues" { "View the queues" } }
+        }
+    }
+}
+
+fn row(counts: &RetryCounts, group: &RetryGroup, now: Timestamp) -> [Markup; 5] {
+    let link = Params::new("queue", &counts.queue).with("group", &group.id).link("queue");
+    let about = if counts.is_estimate { "about " } else { "" };
+    [
+        html! { a href=(link) { (short_text(group.cause())) } },
+        short_text(&counts.queue),
+        cell(format!("{about}{}", number(group.count))),
+        cell(format!("{about}{}", number(group.held))),
+        next_attempt(group, now),
+    ]
+}
