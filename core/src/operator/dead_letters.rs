@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::content::outbox_order_hash;
-use super::grouping::{Pattern, carried_names};
+use super::grouping::{Pattern, carried_names, without_operator};
 use super::{Operator, archive};
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, FailedAttempt};
@@ -146,7 +146,8 @@ impl DeadLetterInfo {
     }
 
     pub(super) fn pattern(&self) -> Pattern {
-        Pattern::without_names(self.error.as_deref().unwrap_or_default(), &self.carried_names)
+        let error = without_operator(&self.reason, self.error.as_deref().unwrap_or_default());
+        Pattern::without_names(error, &self.carried_names)
     }
 }
 

@@ -24,9 +24,10 @@ use crate::clock::Timestamp;
 use crate::error::{ELLIPSIS, MAX_REASON_LEN, without_middle};
 use crate::message::delivery::Delivery;
 use crate::message::format::ORDERING_KEY_HEADER;
+use crate::outcome::FailReason;
 
 /// The version of the rules. The index stores patterns, so increase it whenever any text gets a different pattern.
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 
 /// An error with its varying parts masked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -67,6 +68,15 @@ impl Pattern {
     pub(super) fn variant_id(&self, scope: &str, reason: &str) -> String {
         format!("{}-{:08x}", self.group_id(scope, reason), xxh3_64(self.variant.as_bytes()) >> 32)
     }
+}
+
+/// Returns the `error` of a dead letter without the name of an operator who dead-lettered it, which is no part of the
+/// cause. Only for these reasons does the prefix prove an operator.
+pub(super) fn without_operator<'a>(reason: &str, error: &'a str) -> &'a str {
+    if !matches!(reason, "parked" | "bad_id") || !FailReason::Parked(error.to_owned()).is_by_operator() {
+        return error;
+    }
+    error.split_once(": ").map_or(error, |(_, cause)| cause)
 }
 
 /// Returns the words of `error` that are the key, the ordering key or the tenant of its message.

@@ -326,3 +326,15 @@ fn messages_without_a_worker_are_reported_by_the_command_and_the_doctor() {
         assert!(!test.expect_exit(0, "doctor").contains("no running consumer"));
     }
 }
+
+#[test]
+fn messages_that_operators_dead_letter_keep_the_group_of_their_error() {
+    let deployment = Deployment::new(StoreKind::Sled).unwrap();
+    let test = incident(&deployment);
+    let error = test.json(0, "queue retries orders")[0]["groups"][0]["error"].clone();
+    test.expect_exit(0, "queue dead-letter orders tax-1001 --who ada --yes");
+    test.expect_exit(0, "queue dead-letter orders tax-1002 --who grace --yes");
+    until("the dead letters", || test.json(0, "queue")[0]["dead_letters"] == json!({ "parked": 2 }));
+    let groups = test.json(0, "dead-letters");
+    assert_eq!([&groups[0]["error"], &groups[0]["count"]], [&error, &json!(2)], "{groups}");
+}
