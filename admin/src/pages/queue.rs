@@ -3,11 +3,12 @@
 pub(super) mod retries;
 
 use axum::response::{IntoResponse, Redirect};
-use einmal::__private::{find_scope, is_destination};
+use einmal::__private::{find_scope, holding_dead_letter_key, is_destination};
 use einmal::operator::{EntryState, Operator, QueueEntry, error_heading};
 use einmal::{Scope, Timestamp};
 use maud::{Markup, html};
 
+use crate::actions::dead_letters::DeadLetterAction;
 use crate::components::{badge, cell, message_link, table};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
@@ -139,6 +140,10 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
 pub(crate) fn buttons(query: &Params, entry: &QueueEntry) -> Markup {
     let params = query.only(&PARAMS).with("entry", &entry.handle);
     html! {
+        @if let Some(key) = holding_dead_letter_key(entry) {
+            a.button href=(DeadLetterAction::Redrive.link(&Params::for_key(key))) { "Redrive…" } " "
+            a.button href=(DeadLetterAction::Archive.link(&Params::for_key(key))) { "Archive…" }
+        }
         @if entry.can_run_now { a.button href=(params.link("run-now")) { "Run now…" } " " }
         @if entry.can_dead_letter { a.button href=(params.link("dead-letter")) { "Dead-letter…" } " " }
         @if entry.can_cancel { a.button href=(params.link("cancel")) { "Cancel…" } }

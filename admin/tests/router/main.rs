@@ -6,6 +6,7 @@ mod access;
 mod actions;
 mod dead_letters;
 mod fixture;
+mod held_keys;
 mod interruptions;
 mod message;
 mod on_call;

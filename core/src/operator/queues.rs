@@ -115,6 +115,15 @@ pub struct QueueEntry {
     pub dead_letter_pending: bool,
     /// The ID of the first message of its ordering key, if it is held behind that message.
     pub held_by: Option<String>,
+    /// The key of its dead letter, if it is a placeholder.
+    #[serde(skip)]
+    holder_key: Option<DedupKey>,
+}
+
+/// Returns the scope and ID of the dead letter that `entry` stands for, if its state is [`EntryState::Holding`].
+#[must_use]
+pub const fn holding_dead_letter_key(entry: &QueueEntry) -> Option<&DedupKey> {
+    entry.holder_key.as_ref()
 }
 
 /// One page of a queue's entries.

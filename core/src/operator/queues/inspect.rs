@@ -199,6 +199,7 @@ impl Operator {
                 || is_changeable && can_fail,
             dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
             held_by,
+            holder_key: stored.holder_key(queue),
         };
         Ok(Inspected { stored, entry, record, kind, waits_for_consumer })
     }
