@@ -5,7 +5,10 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use einmal::__private::{decide_with_rerun, find_in_flight, supports_reruns};
+use einmal::__private::{
+    decide_with_rerun, describe_release_by_archive, describe_release_by_entry, entry_of, find_in_flight,
+    supports_reruns,
+};
 use einmal::DedupKey;
 use einmal::operator::{Decided, Decision, Selection};
 use serde_json::json;
@@ -107,6 +110,13 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         if let Some(effect) = effect_on_steps {
             errln!("{}", text::sanitize(effect));
         }
+        if decision == Decision::Fail
+            && let Some(stored) = &history.stored
+            && let Some(entry) = entry_of(stored)
+        {
+            let release = describe_release_by_entry(&store.operator, &stored.queue, &entry.handle).await?;
+            errln!("{release}");
+        }
         if is_unknown && supports_reruns(&store.operator) {
             errln!("If it has run before, its transactional step writes again.");
         }
@@ -176,8 +186,7 @@ pub(crate) async fn move_dead_letters(
         ArchiveAction::Archive => (
             "archive",
             "Archived",
-            "They do not run, and are hidden from lists. `einmal unarchive` restores them. If one holds its key, \
-             the messages behind it run, which can't be undone.",
+            "They do not run, and are hidden from lists. `einmal unarchive` restores them.",
         ),
         ArchiveAction::Unarchive => (
             "unarchive",
@@ -220,6 +229,10 @@ pub(crate) async fn move_dead_letters(
             text::count_dead_letters(selection.len()),
             dead_letters::describe_errors(&selection)
         );
+        if archive_action == ArchiveAction::Archive {
+            let release = describe_release_by_archive(&store.operator, &selection).await?;
+            errln!("{release}");
+        }
         for warning in store.operator.describe_pending_redrives(&selection).await? {
             errln!("Warning: {}", text::sanitize(warning));
         }

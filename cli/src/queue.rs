@@ -7,7 +7,8 @@ use std::num::NonZeroUsize;
 
 use anyhow::Result;
 use einmal::__private::{
-    ONLY_COPY_WARNING, describe_held_jobs, is_destination, is_only_copy, warning_to_run_now,
+    ONLY_COPY_WARNING, describe_held_jobs, describe_release_by_entry, is_destination, is_only_copy,
+    warning_to_run_now,
 };
 use einmal::operator::{ContentFilter, EntryChange, EntryState, QueueEntry, RetryAction, error_heading};
 use serde_json::json;
@@ -336,6 +337,10 @@ async fn change(
                 );
             } else {
                 errln!("{}", effect(entry, action, is_for_destination));
+            }
+            if action != Action::RunNow {
+                let release = describe_release_by_entry(&store.operator, queue, &entry.handle).await?;
+                errln!("{release}");
             }
             if action == Action::Cancel
                 && let Some(steps) = store.operator.steps_before_cancel(entry.key.as_ref()).await?

@@ -205,6 +205,9 @@ pub mod __private {
     pub use crate::operator::listing::without_payloads;
     pub use crate::operator::logouts::{MAX_LOGOUTS, is_logged_out, record_logout};
     pub use crate::operator::queues::content::reveal_entry;
+    pub use crate::operator::queues::followers::{
+        describe_release_by_archive, describe_release_by_entry, describe_release_by_group,
+    };
     pub use crate::operator::queues::held_jobs::{describe_held_jobs, warning_to_run_now};
     pub use crate::operator::queues::holders::{describe_holders, sample_holders};
     pub use crate::operator::queues::locate::{WaitingMessages, entry_of, find_waiting};

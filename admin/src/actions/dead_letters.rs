@@ -1,7 +1,7 @@
 //! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
-use einmal::__private::{describe_overtaken, find_in_flight, parked_again};
+use einmal::__private::{describe_overtaken, describe_release_by_archive, find_in_flight, parked_again};
 use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
 use maud::{Markup, html};
 
@@ -126,13 +126,14 @@ impl ActionRequest {
             DeadLetterAction::Archive => {
                 let redrives = context.operator().describe_pending_redrives(&selection).await?;
                 let in_flight = find_in_flight(context.operator(), &selection).await?;
+                let release = describe_release_by_archive(context.operator(), &selection).await?;
                 html! {
                     @if let Some(found) = &in_flight { p.notice.warn { (long_text(&found.explanation)) } }
                     @if in_flight.as_ref().is_none_or(|found| found.count < selection.len()) {
                         p {
                             @if in_flight.is_some() { "The other" } @else { "The" }
                             " dead letters move to the archive and do not run. Nothing is deleted, and you can restore them later. "
-                            "If one holds its key, the messages behind it run, which can't be undone."
+                            (release)
                         }
                     }
                     @for redrive in redrives { p.notice.warn { (long_text(redrive)) } }

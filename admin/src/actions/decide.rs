@@ -4,7 +4,10 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use einmal::__private::{decide_with_rerun, is_cancelled, parse_duration, supports_reruns, with_warnings};
+use einmal::__private::{
+    decide_with_rerun, describe_release_by_entry, entry_of, is_cancelled, parse_duration, supports_reruns,
+    with_warnings,
+};
 use einmal::DedupKey;
 use einmal::operator::{Decided, Decision, Key};
 use einmal::store::State;
@@ -107,6 +110,13 @@ fn force_window(context: &RequestContext) -> Result<Duration, Problem> {
     }
 }
 
+/// Says how many held messages run when `key` is failed, if it waits in the store.
+async fn describe_release(context: &RequestContext, key: &DedupKey) -> Result<Option<String>, Problem> {
+    let Some(stored) = context.operator().history(key).await?.stored else { return Ok(None) };
+    let Some(entry) = entry_of(&stored) else { return Ok(None) };
+    Ok(Some(describe_release_by_entry(context.operator(), &stored.queue, &entry.handle).await?))
+}
+
 async fn confirmation(context: &RequestContext, request: &Request) -> PageResult {
     let Action { decision, label } = request.action;
     let key = &request.key;
@@ -114,8 +124,10 @@ async fn confirmation(context: &RequestContext, request: &Request) -> PageResult
     let state = record.map(|record| record.state);
     let steps = context.operator().steps(key).await?;
     let suggests_redrive = state == Some(State::Failed) && !record.is_some_and(is_cancelled);
+    let release = if decision == Decision::Fail { describe_release(context, key).await? } else { None };
     let effect = html! {
         p.notice.warn { (decision.effect()) }
+        @if let Some(release) = release { p { (release) } }
         @if let Some(effect) = decision.effect_on_steps(state, &steps) {
             p.notice.warn { (long_text(effect)) }
         }

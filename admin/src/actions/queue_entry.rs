@@ -2,7 +2,9 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use einmal::__private::{ONLY_COPY_WARNING, is_destination, is_only_copy, warning_to_run_now};
+use einmal::__private::{
+    ONLY_COPY_WARNING, describe_release_by_entry, is_destination, is_only_copy, warning_to_run_now,
+};
 use einmal::operator::{EntryChange, QueueEntry, RetryAction, error_heading};
 use maud::{Markup, html};
 
@@ -34,8 +36,10 @@ pub(crate) async fn confirm_cancel(context: RequestContext) -> PageResult {
     };
     let steps = context.operator().steps_before_cancel(entry.key.as_ref()).await?.unwrap_or_default();
     let dead_letter = context.query.only(&queue::PARAMS).with("entry", &entry.handle).link("dead-letter");
+    let release = describe_release_by_entry(context.operator(), queue, &entry.handle).await?;
     let effect = html! {
         (paragraph(format!("{effect} {steps}").trim_end()))
+        (paragraph(&release))
         @if is_only_copy { p { "To keep it, " a #dead-letter-instead href=(dead_letter) { "dead-letter it instead" } "." } }
     };
     Ok(confirmation(&context, &entry, "cancel", title, &effect))
@@ -67,7 +71,10 @@ pub(crate) async fn confirm_dead_letter(context: RequestContext) -> PageResult {
         }
         None => RetryAction::DeadLetter.effect(),
     };
-    Ok(confirmation(&context, &entry, "dead-letter", "Dead-letter this message", &paragraph(effect)))
+    let (queue, _) = target(&context)?;
+    let release = describe_release_by_entry(context.operator(), queue, &entry.handle).await?;
+    let effect = html! { (paragraph(effect)) (paragraph(&release)) };
+    Ok(confirmation(&context, &entry, "dead-letter", "Dead-letter this message", &effect))
 }
 
 pub(crate) async fn dead_letter(context: RequestContext) -> PageResult {

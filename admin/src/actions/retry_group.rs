@@ -1,6 +1,6 @@
 //! The actions on a group of retrying messages: retry them now, or dead-letter them now.
 
-use einmal::__private::is_destination;
+use einmal::__private::{describe_release_by_group, is_destination};
 use einmal::operator::RetryAction;
 use maud::html;
 
@@ -61,9 +61,20 @@ pub(crate) async fn confirm(context: RequestContext, action: RetryAction) -> Pag
     ]);
     let list = Params::new("queue", queue);
     let is_destructive = action == RetryAction::DeadLetter;
+    let release = if is_destructive {
+        Some(describe_release_by_group(context.operator(), queue, Some(id)).await?)
+    } else {
+        None
+    };
     let confirmation = Confirmation {
         title: format!("{} these messages now", if is_destructive { "Dead-letter" } else { "Retry" }),
-        effect: html! { (facts) (pause) p { (action.effect()) } @if is_destination { p { (RELAY_PAUSE) } } },
+        effect: html! {
+            (facts)
+            (pause)
+            p { (action.effect()) }
+            @if let Some(release) = release { p { (release) } }
+            @if is_destination { p { (RELAY_PAUSE) } }
+        },
         fields: html! {},
         cancel: list.link("queue"),
         target: list.with("group", id).link(path(action)),

@@ -79,3 +79,21 @@ async fn holding_dead_letter_is_redriven_or_archived_from_its_queue() {
         confirmation.assert_shows(&[&format!("{action} 1 dead letter?"), "no such article"]);
     }
 }
+
+#[tokio::test]
+async fn confirmations_say_how_many_held_messages_will_run() {
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    let (first, held) = hold_key(&fixture, Holder::Retry).await;
+    for action in ["dead-letter", "cancel"] {
+        let path = |entry: &QueueEntry| format!("/{action}?queue=out&entry={}", entry.handle);
+        open(&router, &path(&first)).await.assert_shows(&["2 held messages will run now"]);
+        open(&router, &path(held.first().unwrap())).await.assert_shows(&["releases no held messages"]);
+    }
+
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    hold_key(&fixture, Holder::DeadLetter).await;
+    open(&router, "/move?action=archive&scope=out").await.assert_shows(&["2 held messages will run now"]);
+    open(&router, "/move?action=archive&scope=orders").await.assert_shows(&["releases no held messages"]);
+}

@@ -1,7 +1,9 @@
 //! `einmal queue retries`, and the actions on a whole group of retrying messages.
 
 use anyhow::{Result, bail};
-use einmal::__private::{dead_letter_stranded, describe_holders, is_destination, stranded_remedy};
+use einmal::__private::{
+    dead_letter_stranded, describe_holders, describe_release_by_group, is_destination, stranded_remedy,
+};
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryAction, RetryGroup};
 use serde_json::json;
@@ -122,6 +124,10 @@ pub(super) async fn change(
             sanitize(&queue)
         );
         errln!("{}\n{}", table(&groups, store.operator.now()), action.effect());
+        if action == RetryAction::DeadLetter {
+            let release = describe_release_by_group(&store.operator, &queue, id).await?;
+            errln!("{release}");
+        }
         if !store.confirm(global, &args.confirmation, "Continue?").await? {
             return Ok(Exit::NotDone);
         }

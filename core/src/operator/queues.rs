@@ -7,6 +7,7 @@ mod counts;
 pub(crate) mod deliveries;
 mod detach;
 mod erase;
+pub(crate) mod followers;
 pub(crate) mod held_jobs;
 pub(crate) mod holders;
 mod inspect;

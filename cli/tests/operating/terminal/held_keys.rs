@@ -145,3 +145,22 @@ fn hints_for_the_correction_of_a_holder_name_replace_payload() {
         assert_contains(&test.expect_exit(0, command), &["--replace-payload"]);
     }
 }
+
+#[test]
+fn prompts_say_how_many_held_messages_will_run() {
+    for deployment in deployments() {
+        let ids = ["retry-a", "good-a", "good-2-a", "invalid-b", "good-b", "invalid-c"];
+        let test = deploy(&deployment, false, &ids);
+        for (command, expected) in [
+            ("queue dead-letter orders retry-a", "2 held messages will run now"),
+            ("queue dead-letter orders --all", "2 held messages will run now"),
+            ("fail orders retry-a", "2 held messages will run now"),
+            ("queue dead-letter orders good-a", "releases no held messages"),
+            ("archive", "1 held message will run now"),
+            ("archive --id invalid-c", "releases no held messages"),
+        ] {
+            // Without `--yes`, a command prints only what precedes its question.
+            assert_contains(&test.expect_exit(2, command), &[expected]);
+        }
+    }
+}
