@@ -81,7 +81,7 @@ fn navigation(tab: &str) -> Markup {
                 }
             }
             form role="search" action="search" {
-                input type="search" name="id" placeholder="Message ID" aria-label="Message ID" required;
+                input type="search" name="id" placeholder="ID or ordering key" aria-label="Message ID or ordering key" required;
                 button { "Find" }
             }
         }

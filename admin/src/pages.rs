@@ -4,6 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod content;
 pub(crate) mod dead_letter;
 pub(crate) mod dead_letters;
+mod held_keys;
 pub(crate) mod keys;
 pub(crate) mod message;
 pub(crate) mod not_found;

@@ -209,6 +209,7 @@ pub mod __private {
         describe_release_by_archive, describe_release_by_entry, describe_release_by_group,
     };
     pub use crate::operator::queues::held_jobs::{describe_held_jobs, warning_to_run_now};
+    pub use crate::operator::queues::held_keys::{HeldKey, find_held_by, find_held_keys};
     pub use crate::operator::queues::holders::{describe_holders, sample_holders};
     pub use crate::operator::queues::locate::{WaitingMessages, entry_of, find_waiting};
     pub use crate::operator::queues::release::{count_held_keys, release_held};

@@ -6,7 +6,7 @@ use einmal::Delivery;
 use einmal::operator::{Actor, DeadLetterInfo, DeadLetterKind, Redrivability};
 use maud::{Markup, html};
 
-use super::content;
+use super::{content, held_keys};
 use crate::actions::dead_letters::DeadLetterAction;
 use crate::components::{cell, facts, hidden_fields, message_link, with_progress};
 use crate::context::{PageResult, RequestContext};
@@ -102,6 +102,7 @@ async fn page(context: &RequestContext, dead_letter: &DeadLetterInfo, is_reveale
         && !dead_letter.is_archived
         || context.operator().redrivability(dead_letter).await? == Redrivability::IdReused;
     let heading = heading(context, &cell(title), dead_letter).await?;
+    let held = held_keys::held_by_dead_letter(context, dead_letter).await?;
     let body = html! {
         (heading)
         section.card {
@@ -117,6 +118,7 @@ async fn page(context: &RequestContext, dead_letter: &DeadLetterInfo, is_reveale
                 ("Dead letter ID", Some(html! { span.id { (short_text(&dead_letter.id)) } })),
             ]))
         }
+        (held)
         (errors::card(dead_letter))
         @if needs_id && context.can_operate() {
             form.card action="move" {

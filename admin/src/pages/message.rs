@@ -8,7 +8,7 @@ use einmal::operator::{
 use einmal::store::State;
 use maud::{Markup, html};
 
-use super::{audit, content, dead_letter, dead_letters, keys, queue};
+use super::{audit, content, dead_letter, dead_letters, held_keys, keys, queue};
 use crate::actions::decide;
 use crate::components::{cell, facts, table, with_progress};
 use crate::context::{PageResult, RequestContext};
@@ -49,6 +49,12 @@ async fn render(context: RequestContext) -> PageResult {
     let is_outgoing = history.key.is_none()
         && (entry.is_some_and(|entry| entry.key.is_none())
             || current.is_some_and(|current| current.key.is_none()));
+    let queue_name =
+        history.stored.as_ref().map(|stored| &stored.queue).or(current.map(|current| &current.queue));
+    let held = match queue_name {
+        Some(name) => held_keys::held_by_message(&context, name, &key).await?,
+        None => html! {},
+    };
     let missing = explain_missing_dead_letter(operator, &history).await?;
     let body = html! {
         (heading)
@@ -72,6 +78,7 @@ async fn render(context: RequestContext) -> PageResult {
         }
         (steps_card(&history.steps, history.key.as_ref().map_or(now, |key| key.now), current.is_some()))
         @if let Some(stored) = &history.stored { (stored_card(&context, stored)) }
+        (held)
         @if let Some(current) = current {
             (dead_letter::errors::card(current))
             section.card {

@@ -1,15 +1,15 @@
-//! The search page, which finds a message by ID in one scope or in all scopes.
+//! The search page, which finds a message by its ID, or what holds an ordering key, in one scope or in all scopes.
 
 use std::collections::BTreeSet;
 
 use axum::response::{IntoResponse, Redirect, Response};
-use einmal::__private::{WaitingMessages, find_waiting};
+use einmal::__private::{HeldKey, WaitingMessages, find_held_keys, find_waiting};
 use einmal::operator::{DeadLetterInfo, Filter, Key};
 use einmal::store::RecordQuery;
 use einmal::{DedupKey, MessageId};
 use maud::{Markup, html};
 
-use super::{dead_letters, keys};
+use super::{dead_letters, held_keys, keys};
 use crate::components::{field, message_link, with_progress};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
@@ -35,11 +35,23 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
 
 async fn render(context: RequestContext) -> PageResult {
     let context = crate::filter::normalize(context).await?;
-    let id = context.id("id")?.ok_or_else(|| Problem::invalid("Enter a message ID."))?;
+    let id = context.id("id")?.ok_or_else(|| Problem::invalid("Enter a message ID or an ordering key."))?;
     // A space can be part of an ID, so the trimmed ID is searched only if the given one has no match.
     let trimmed_search = link_to_trimmed_search(&context, &id);
 
-    if let Some(scope) = context.scope()? {
+    let scope = context.scope()?;
+    // Like the filter for record keys, this search would let a user discover a key by guessing.
+    let held = if context.access.payloads && context.query.get("after").is_none() {
+        find_held_keys(context.operator(), scope.as_ref(), id.as_str()).await?
+    } else {
+        Vec::new()
+    };
+    if !held.is_empty() {
+        let findings = search_all_scopes(&context, &id).await?;
+        return Ok(context.page("Search", "", &results(&context, &findings, &held)));
+    }
+
+    if let Some(scope) = scope {
         let key = DedupKey::new(scope, id);
         if let Some(link) = &trimmed_search
             && context.operator().key(&key).await?.is_none()
@@ -58,7 +70,7 @@ async fn render(context: RequestContext) -> PageResult {
     if let Some(key) = findings.only_match() {
         return Ok(redirect_to_message(key));
     }
-    Ok(context.page("Search", "", &results(&context, &findings)))
+    Ok(context.page("Search", "", &results(&context, &findings, &[])))
 }
 
 /// Returns the link to a search for `id` without the whitespace around it, if that is another ID.
@@ -140,14 +152,32 @@ impl Findings {
         } else if !self.waiting.unread_queues.is_empty() {
             "No match so far. Some queues are too long to search here, and `einmal get --all-scopes` reads all of them."
         } else {
-            "No message has this ID. It never arrived, or its retention has expired."
+            "No message has this ID. If it is a message's ID, that message never arrived, or its retention has expired."
         }
     }
 }
 
-fn results(context: &RequestContext, findings: &Findings) -> Markup {
+/// Says what is known about the searched text as an ordering key, if nothing was found.
+fn explain_ordering_key(context: &RequestContext) -> Markup {
+    let dead_letters = Params::new("record_key", context.query.get("id").unwrap_or_default()).link("letters");
+    html! {
+        p.quiet {
+            @if context.access.payloads {
+                "If this is an ordering key, nothing was found that holds it. "
+                a href=(dead_letters) { "Search the dead letters for this key" }
+            } @else {
+                "Ordering keys were not searched, because that needs the permission to view payloads."
+            }
+        }
+    }
+}
+
+fn results(context: &RequestContext, findings: &Findings, held: &[HeldKey]) -> Markup {
+    let if_empty =
+        if held.is_empty() { findings.explain_no_records() } else { "No record with this ID was found." };
     html! {
         h1 { "Search" }
+        @for key in held { (held_keys::search_result(context, key)) }
         @if !findings.dead_letters.is_empty() {
             section.card {
                 h2 { "Dead letters" }
@@ -164,11 +194,12 @@ fn results(context: &RequestContext, findings: &Findings) -> Markup {
         }
         section.card {
             form.fields action="search" {
-                (field(&context.query, "id", "Message ID", ""))
+                (field(&context.query, "id", "Message ID or ordering key", ""))
                 (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Find" } }
             }
-            (keys::list(&findings.records, findings.explain_no_records()))
+            (keys::list(&findings.records, if_empty))
+            @if held.is_empty() && findings.is_empty() { (explain_ordering_key(context)) }
             (keys::page_links(context, "search", findings.next_page_link.as_deref(), findings.records.len()))
         }
     }

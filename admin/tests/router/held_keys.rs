@@ -7,9 +7,10 @@ use einmal::Backoff;
 use einmal::operator::{EntryState, QueueEntry};
 use einmal::outbox::{Message, Producer};
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Relay, Undelivered};
+use einmal_admin::Role;
 use einmal_services::wait::until_async;
 
-use crate::fixture::{Fixture, open};
+use crate::fixture::{Fixture, as_reader, get, open, send};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -96,4 +97,32 @@ async fn confirmations_say_how_many_held_messages_will_run() {
     hold_key(&fixture, Holder::DeadLetter).await;
     open(&router, "/move?action=archive&scope=out").await.assert_shows(&["2 held messages will run now"]);
     open(&router, "/move?action=archive&scope=orders").await.assert_shows(&["releases no held messages"]);
+}
+
+#[tokio::test]
+async fn search_for_an_ordering_key_leads_to_its_holder_which_lists_what_it_holds() {
+    for holder in [Holder::Retry, Holder::DeadLetter] {
+        let fixture = Fixture::new().await;
+        let router = fixture.admin().show_payloads_to(Role::Operate).router().unwrap();
+        let (first, held) = hold_key(&fixture, holder).await;
+        let mut expected: Vec<_> = held.iter().map(|entry| entry.id.as_str()).collect();
+        expected.push("Held: 2 messages.");
+
+        for path in ["/search?id=order-7", "/search?id=order-7&scope=out"] {
+            let page = open(&router, path).await;
+            page.assert_shows(&expected);
+            assert!(!page.text.contains("never arrived"), "{}", page.text);
+            let holder_page = page.link_after("Held by");
+            assert_eq!(holder_page, format!("/message?scope=out&id={}", first.id));
+            open(&router, &holder_page).await.assert_shows(&expected);
+        }
+        if matches!(holder, Holder::DeadLetter) {
+            open(&router, "/letter?scope=out").await.assert_shows(&expected);
+        }
+        open(&router, "/search?id=order-8").await.assert_shows(&["nothing was found that holds it"]);
+
+        let page = send(&router, as_reader(get("/search?id=order-7")), "").await;
+        page.assert_shows(&["Ordering keys were not searched"]);
+        assert!(!page.text.contains(&first.id));
+    }
 }

@@ -9,6 +9,7 @@ mod detach;
 mod erase;
 pub(crate) mod followers;
 pub(crate) mod held_jobs;
+pub(crate) mod held_keys;
 pub(crate) mod holders;
 mod inspect;
 pub(crate) mod locate;

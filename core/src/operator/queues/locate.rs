@@ -207,7 +207,7 @@ impl Operator {
     }
 
     /// Returns the queues that have waiting entries, the shortest first.
-    async fn queues_with_entries(&self) -> Result<Vec<QueueName>, StoreError> {
+    pub(super) async fn queues_with_entries(&self) -> Result<Vec<QueueName>, StoreError> {
         let mut all = self.store.all_counts().await?;
         all.retain(|counts| counts.waiting > 0 && !is_internal(&counts.queue));
         all.sort_by_key(|counts| counts.waiting);
