@@ -56,7 +56,8 @@ impl Confirmation {
                 (self.fields)
                 label {
                     span { "Reason " small { "for the audit log" } }
-                    input name="why" value=[context.form.get("why")] required pattern=r".*\S.*" maxlength="500" autocomplete="off";
+                    input name="why" value=[context.form.get("why")] required pattern=r".*\S.*"
+                        maxlength="500" autocomplete="off";
                 }
                 p.buttons {
                     button #confirm .danger[self.is_destructive] .primary[!self.is_destructive] { (self.title) }

@@ -81,7 +81,8 @@ fn navigation(tab: &str) -> Markup {
                 }
             }
             form role="search" action="search" {
-                input type="search" name="id" placeholder="ID or ordering key" aria-label="Message ID or ordering key" required;
+                input type="search" name="id" placeholder="ID or ordering key"
+                    aria-label="Message ID or ordering key" required;
                 button { "Find" }
             }
         }

@@ -112,7 +112,7 @@ fn force_window(context: &RequestContext) -> Result<Duration, Problem> {
 
 /// Says how many held messages run when `key` is failed, if it waits in the store.
 async fn describe_release(context: &RequestContext, key: &DedupKey) -> Result<Option<String>, Problem> {
-    let Some(stored) = context.operator().history(key).await?.stored else { return Ok(None) };
+    let Some(stored) = Box::pin(context.operator().history(key)).await?.stored else { return Ok(None) };
     let Some(entry) = entry_of(&stored) else { return Ok(None) };
     Ok(Some(describe_release_by_entry(context.operator(), &stored.queue, &entry.handle).await?))
 }

@@ -14,7 +14,7 @@ use crate::text::{number, short_text};
 const MAX_GROUPS: usize = 5;
 
 pub(super) fn render(queues: &[Retries], now: Timestamp) -> Markup {
-    let mut groups = Vec::new();
+    let mut groups: Vec<(&RetryCounts, &RetryGroup)> = Vec::new();
     for retries in queues {
         groups.extend(retries.groups.iter().map(|group| (&retries.counts, group)));
     }
