@@ -63,7 +63,7 @@ fn changed_rules_have_a_new_version() {
     let texts: String = patterns.into_iter().flat_map(|pattern| [pattern.group, pattern.variant]).collect();
     assert_eq!(
         (VERSION, xxh3_64(texts.as_bytes())),
-        (3, 0x57d9_b749_f73f_a33b),
+        (4, 0x57d9_b749_f73f_a33b),
         "increase VERSION if a rule has changed"
     );
 }
