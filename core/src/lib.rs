@@ -205,13 +205,20 @@ pub mod __private {
     pub use crate::operator::listing::without_payloads;
     pub use crate::operator::logouts::{MAX_LOGOUTS, is_logged_out, record_logout};
     pub use crate::operator::queues::content::reveal_entry;
+    pub use crate::operator::queues::followers::{
+        describe_release_by_archive, describe_release_by_entry, describe_release_by_group,
+    };
     pub use crate::operator::queues::held_jobs::{describe_held_jobs, warning_to_run_now};
+    pub use crate::operator::queues::held_keys::{HeldKey, find_held_by, find_held_keys};
     pub use crate::operator::queues::holders::{describe_holders, sample_holders};
     pub use crate::operator::queues::locate::{WaitingMessages, entry_of, find_waiting};
     pub use crate::operator::queues::release::{count_held_keys, release_held};
     pub use crate::operator::queues::retire::dead_letter_stranded;
+    pub use crate::operator::queues::retries::sample_all_retries;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
-    pub use crate::operator::queues::{ONLY_COPY_WARNING, is_destination, is_only_copy, shell_word};
+    pub use crate::operator::queues::{
+        ONLY_COPY_WARNING, holding_dead_letter_key, is_destination, is_only_copy, shell_word,
+    };
     pub use crate::operator::redrive::candidate::parked_again;
     pub use crate::operator::redrive::explain_redrive_wait;
     pub use crate::operator::redrive::in_flight::{InFlightDeadLetters, find_in_flight};

@@ -23,7 +23,8 @@ const MAX_SPLIT_GROUPS: usize = 1000;
 pub(crate) const EXCERPT_SIZE: usize = 20;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    with_progress(context, render).await
+    let result = with_progress(context.clone(), render).await;
+    result.or_else(|problem| context.form_with_error(problem, "letters", &filter::form(&context, true)))
 }
 
 async fn render(context: RequestContext) -> PageResult {
@@ -67,11 +68,14 @@ async fn render(context: RequestContext) -> PageResult {
                 a href=(params.only(&["archived"]).link("letters")) { "Clear the filter" }
             }
         }
-        (filter::form(&context))
+        (filter::form(&context, false))
         section.card #groups {
             h2 { "By error" }
             @if groups.is_empty() {
-                p.empty { "No dead letters match. Run einmal collect to import dead letters that exist only in a broker." }
+                p.empty {
+                    "No dead letters match."
+                    @if !filter.archived { " Run einmal collect to import dead letters that exist only in a broker." }
+                }
             }
             @for group in group_pager.slice(&groups) { (groups::row(&context, group, groups.len() == 1)) }
             (group_pager.links(groups.len(), &paging, "letters", "groups"))

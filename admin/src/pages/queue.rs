@@ -1,13 +1,14 @@
 //! The page of one queue: its waiting, scheduled and running messages.
 
-mod retries;
+pub(super) mod retries;
 
 use axum::response::{IntoResponse, Redirect};
-use einmal::__private::{find_scope, is_destination};
-use einmal::Timestamp;
-use einmal::operator::{EntryState, QueueEntry, error_heading};
+use einmal::__private::{find_scope, holding_dead_letter_key, is_destination};
+use einmal::operator::{EntryState, Operator, QueueEntry, error_heading};
+use einmal::{Scope, Timestamp};
 use maud::{Markup, html};
 
+use crate::actions::dead_letters::DeadLetterAction;
 use crate::components::{badge, cell, message_link, table};
 use crate::context::{PageResult, RequestContext};
 use crate::params::Params;
@@ -43,11 +44,10 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         Some(group) => context.operator().group_entries(queue, group, query.get("after"), PAGE_SIZE).await?,
         None => context.operator().entries(queue, chosen, query.get("after"), PAGE_SIZE).await?,
     };
-    if page.entries.is_empty() && !queue.contains(':') {
-        let found = find_scope(context.operator(), queue).await?;
-        if found.starts_with("jobs:") {
-            return Ok(Redirect::to(&query.only(&PARAMS).with("queue", found).link("queue")).into_response());
-        }
+    if page.entries.is_empty()
+        && let Some(found) = find_other_name(context.operator(), queue).await?
+    {
+        return Ok(Redirect::to(&query.only(&PARAMS).with("queue", found).link("queue")).into_response());
     }
     let rows = page.entries.iter().map(|entry| {
         [
@@ -91,6 +91,24 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     Ok(context.page("Queue", "queues", &body))
 }
 
+/// Returns the queue that `name` stands for, if it is a consumer's scope, or a job queue's name without the prefix.
+async fn find_other_name(operator: &Operator, name: &str) -> Result<Option<String>, Problem> {
+    let queues = operator.overview().await?.queues;
+    if queues.iter().any(|queue| queue.name == name) {
+        return Ok(None);
+    }
+    if let Some(scope) = Scope::stored(name.trim())
+        && let Some(queue) = queues.into_iter().find(|queue| queue.belongs_to(&scope))
+    {
+        return Ok(Some(queue.name));
+    }
+    if name.contains(':') {
+        return Ok(None);
+    }
+    let found = find_scope(operator, name).await?;
+    Ok(found.starts_with("jobs:").then_some(found))
+}
+
 /// Links the entry's ID to its page. The scope of an outbox message is its queue.
 pub(crate) fn id(queue: &str, entry: &QueueEntry) -> Markup {
     let link = || Params::new("scope", queue).with("id", &entry.id).link("message");
@@ -103,7 +121,10 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
         EntryState::Waiting => {
             ("", entry.since.map(|since| html! { "for " (format_duration(now.since(since))) }))
         }
-        EntryState::Scheduled => ("", entry.due_at.map(|at| html! { "due " (relative_time(at, now)) })),
+        EntryState::Scheduled => {
+            let label = if entry.last_error.is_some() { "due at the latest " } else { "due " };
+            ("", entry.due_at.map(|at| html! { (label) (relative_time(at, now)) }))
+        }
         EntryState::Running => ("busy", None),
         EntryState::Holding => return badge("warn", "holding dead letter"),
     };
@@ -119,6 +140,10 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
 pub(crate) fn buttons(query: &Params, entry: &QueueEntry) -> Markup {
     let params = query.only(&PARAMS).with("entry", &entry.handle);
     html! {
+        @if let Some(key) = holding_dead_letter_key(entry) {
+            a.button href=(DeadLetterAction::Redrive.link(&Params::for_key(key))) { "Redrive…" } " "
+            a.button href=(DeadLetterAction::Archive.link(&Params::for_key(key))) { "Archive…" }
+        }
         @if entry.can_run_now { a.button href=(params.link("run-now")) { "Run now…" } " " }
         @if entry.can_dead_letter { a.button href=(params.link("dead-letter")) { "Dead-letter…" } " " }
         @if entry.can_cancel { a.button href=(params.link("cancel")) { "Cancel…" } }

@@ -7,7 +7,7 @@ use einmal::jobs::{Job, Jobs};
 use einmal::{Backoff, Context, Failure, Policy};
 use einmal_services::wait::until_async;
 
-use crate::fixture::{Fixture, confirm, get, open, send};
+use crate::fixture::{Fixture, confirm, get, open, post, send};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -159,4 +159,67 @@ async fn message_shows_the_actions_on_its_group() {
         assert_eq!(text.contains("2 dead letters with"), is_archived, "{text}");
         assert_eq!(text.contains(&format!("the group {group}")), is_retried, "{text}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_pause_names_the_first_operator_and_second_resume_does_nothing() {
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    let scope = einmal::Scope::new("orders").unwrap();
+    let ada = einmal::operator::Actor::new("ada", "");
+    assert!(fixture.operator.pause(&scope, &ada).await.unwrap());
+    confirm(&router, "/pause?scope=orders", "")
+        .await
+        .assert_shows(&["Already paused by ada", "Nothing was done"]);
+
+    let (path, body) = open(&router, "/resume?scope=orders").await.confirm_request();
+    assert!(fixture.operator.resume(&scope, &ada).await.unwrap());
+    send(&router, post(&path), &body).await.assert_shows(&["no longer paused", "Nothing was done"]);
+}
+
+#[tokio::test]
+async fn reason_of_spaces_is_refused() {
+    let fixture = Fixture::new().await;
+    let router = fixture.router();
+    let before = fixture.state().await;
+    for page in fixture.confirmation_paths().await {
+        let (path, body) = open(&router, &page).await.confirm_request();
+        let reply = send(&router, post(&path), &body.replace("it+is+fixed", "+++")).await;
+        assert_eq!(reply.status, 400, "{page}");
+    }
+    assert_eq!(fixture.state().await, before);
+}
+
+#[tokio::test]
+async fn deleted_dead_letter_is_not_said_to_be_in_a_broker() {
+    for (ids, explanation) in
+        [(&["x"][..], "has deleted its dead letter"), (&["x", "y"][..], "may be among those")]
+    {
+        let fixture = Fixture::new().await;
+        let router = fixture.router();
+        let jobs = Jobs::builder(fixture.store.clone(), "invoices").build().unwrap();
+        jobs.enqueue_all(ids.iter().map(|id| Job::new(*id, ""))).await.unwrap();
+        let worker =
+            jobs.worker().handle(|_: Context| async { Err::<(), _>(Failure::reject("bug")) }).unwrap();
+        tokio::spawn(async move { worker.run(Default::default()).await });
+        let is_empty = async || {
+            fixture.operator.entries("jobs:invoices", None, None, 9).await.unwrap().entries.is_empty()
+        };
+        until_async("the dead letters", TIMEOUT, is_empty).await;
+        confirm(&router, "/move?action=archive&scope=jobs:invoices", "").await;
+        confirm(&router, "/move?action=delete&archived=1&scope=jobs:invoices", "").await;
+
+        let page = open(&router, "/message?scope=jobs:invoices&id=x").await;
+        page.assert_shows(&[explanation]);
+        let archive = open(&router, "/letters?archived=1&scope=jobs:invoices").await;
+        assert!(!page.text.contains("einmal collect") && !archive.text.contains("einmal collect"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_attempt_of_a_retry_is_shown_as_a_limit() {
+    let router = with_retrying_job().await.router();
+    open(&router, "/queue?queue=jobs:invoices")
+        .await
+        .assert_shows(&["At the latest in ", "due at the latest in "]);
 }

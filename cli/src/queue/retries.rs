@@ -1,7 +1,9 @@
 //! `einmal queue retries`, and the actions on a whole group of retrying messages.
 
 use anyhow::{Result, bail};
-use einmal::__private::{dead_letter_stranded, describe_holders, is_destination, stranded_remedy};
+use einmal::__private::{
+    dead_letter_stranded, describe_holders, describe_release_by_group, is_destination, stranded_remedy,
+};
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryAction, RetryGroup};
 use serde_json::json;
@@ -78,7 +80,7 @@ fn table(groups: &[RetryGroup], now: Timestamp) -> String {
             group.count.to_string(),
             group.held.to_string(),
             text::short_duration(now.since(group.since)),
-            if group.due_at > now { text::relative_time(group.due_at, now) } else { "now".to_owned() },
+            next_attempt(group, now),
             group.cause().to_owned(),
         ]
     };
@@ -88,6 +90,15 @@ fn table(groups: &[RetryGroup], now: Timestamp) -> String {
         lines.push(format!("Showing the largest {MAX_GROUPS} of {} groups.", groups.len()));
     }
     lines.join("\n")
+}
+
+/// A worker retries failed messages early to test whether their cause is gone, so their time is only a limit.
+fn next_attempt(group: &RetryGroup, now: Timestamp) -> String {
+    if group.due_at <= now {
+        return "now".to_owned();
+    }
+    let limit = if group.error.is_some() { "at the latest " } else { "" };
+    format!("{limit}{}", text::relative_time(group.due_at, now))
 }
 
 pub(super) async fn change(
@@ -113,6 +124,10 @@ pub(super) async fn change(
             sanitize(&queue)
         );
         errln!("{}\n{}", table(&groups, store.operator.now()), action.effect());
+        if action == RetryAction::DeadLetter {
+            let release = describe_release_by_group(&store.operator, &queue, id).await?;
+            errln!("{release}");
+        }
         if !store.confirm(global, &args.confirmation, "Continue?").await? {
             return Ok(Exit::NotDone);
         }

@@ -119,6 +119,7 @@ fn retrying_messages_are_listed_dead_lettered_erased_and_retried() {
         let mut test = incident(&deployment);
         let shows = |line: &str, parts: &[&str]| assert_contains(&test.expect_exit(0, line), parts);
         shows("queue retries", &["consumer:orders: 3 retrying", "2 held", "no rate for", "refused"]);
+        shows("queue retries", &["at the latest in "]);
         shows("queue list orders", &["held by tax-1001", "scheduled"]);
         shows("get good-a", &["held by tax-1001"]);
         shows("get mail", &["the queue consumer:orders", "<b>refused"]);
@@ -324,4 +325,16 @@ fn messages_without_a_worker_are_reported_by_the_command_and_the_doctor() {
         assert_eq!(test.json(0, "doctor")["stranded_messages"], 0);
         assert!(!test.expect_exit(0, "doctor").contains("no running consumer"));
     }
+}
+
+#[test]
+fn messages_that_operators_dead_letter_keep_the_group_of_their_error() {
+    let deployment = Deployment::new(StoreKind::Sled).unwrap();
+    let test = incident(&deployment);
+    let error = test.json(0, "queue retries orders")[0]["groups"][0]["error"].clone();
+    test.expect_exit(0, "queue dead-letter orders tax-1001 --who ada --yes");
+    test.expect_exit(0, "queue dead-letter orders tax-1002 --who grace --yes");
+    until("the dead letters", || test.json(0, "queue")[0]["dead_letters"] == json!({ "parked": 2 }));
+    let groups = test.json(0, "dead-letters");
+    assert_eq!([&groups[0]["error"], &groups[0]["count"]], [&error, &json!(2)], "{groups}");
 }
