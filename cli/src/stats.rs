@@ -141,7 +141,7 @@ impl Stats {
         let mut workers =
             worker_table(self.workers.reports.as_deref().unwrap_or_default(), &self.pauses).lines();
         workers.extend(self.workers.error.clone());
-        if workers.is_empty() {
+        if workers.is_empty() && self.workers.endpoints.is_empty() {
             workers.push("No worker is reporting.".to_owned());
         }
         let too_large = self.projection.iter().filter(|projection| !projection.fits());

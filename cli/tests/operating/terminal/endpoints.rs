@@ -65,10 +65,12 @@ fn pause_names_the_parts_of_a_scope_that_keep_running() {
 }
 
 #[test]
-fn stats_says_that_no_worker_is_reporting_while_only_routes_run() {
+fn stats_misses_no_worker_while_only_routes_run() {
     let test = TestWorker::empty();
     let service = service(&test).serve(listener().0, Router::new());
     let _running = test.runtime.block_on(async { Running::start(service) });
     until("a report", || test.expect_exit(0, "stats").contains("webhook:shop/orders"));
-    assert_contains(&test.expect_exit(0, "stats"), &["webhook:shop/orders", "No worker is reporting."]);
+    let shown = test.expect_exit(0, "stats");
+    assert_contains(&shown, &["webhook:shop/orders"]);
+    assert!(!shown.contains("No worker"), "{shown}");
 }
