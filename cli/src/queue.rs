@@ -377,7 +377,9 @@ async fn change(
         EntryChange::Requested if entry.is_some_and(|entry| entry.key.is_none()) => {
             outln!("{name} is now a dead letter. A delivery in flight may still arrive.");
         }
-        EntryChange::Requested => outln!("Asked the handler of {name} to stop."),
+        EntryChange::Requested => outln!(
+            "Asked the handler of {name} to stop. It keeps running unless it awaits `Context::cancel_requested`."
+        ),
         EntryChange::Applied if action == Action::Cancel => outln!("Cancelled {name}."),
         EntryChange::Applied if action == Action::DeadLetter && is_for_destination => {
             outln!("{name} is now a dead letter.");
@@ -410,7 +412,8 @@ fn effect(entry: &QueueEntry, action: Action, is_for_destination: bool) -> &'sta
         }
         (Action::RunNow, _) => warning_to_run_now(entry).unwrap_or("It skips the rest of its delay."),
         (Action::Cancel, EntryState::Running) if entry.key.is_some() => {
-            "Its handler is asked to stop, and may still complete the job."
+            "Its handler is asked to stop, and may still complete the job. Only a handler that awaits \
+             `Context::cancel_requested` notices the request."
         }
         (Action::Cancel, _) if entry.key.is_some() => {
             "The job is removed, and no further attempt starts. This can't be undone."

@@ -28,7 +28,7 @@ pub(crate) async fn confirm_cancel(context: RequestContext) -> PageResult {
         Some(_) if is_only_copy => ("Cancel and destroy this message", ONLY_COPY_WARNING),
         Some(_) => (
             "Cancel this job",
-            "The job is removed, and no further attempt starts. If it is already running, it is asked to stop, and may still finish.",
+            "The job is removed, and no further attempt starts. If it is already running, it is asked to stop, and may still finish. Only a handler that awaits Context::cancel_requested notices the request.",
         ),
         None => ("Cancel this message", OUTGOING_EFFECT),
     };

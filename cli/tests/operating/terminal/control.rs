@@ -98,6 +98,7 @@ fn queue_entries_are_listed_cancelled_and_run_early() {
     assert_eq!(worker.effects(), ["m-2"]);
     assert_eq!([ids("running"), ids("scheduled")], [["m-2"], ["m-3"]]);
     assert_eq!(worker.json(1, "queue run-now jobs:mail m-2 --yes")["result"], "refused");
+    assert_contains(&worker.expect_exit(2, "queue cancel jobs:mail m-2"), &["Context::cancel_requested"]);
     assert_eq!(worker.json(0, "queue cancel jobs:mail m-2 --yes")["result"], "requested");
     assert_contains(&worker.expect_exit(0, "audit"), &["cancel", "run-now"]);
 }
