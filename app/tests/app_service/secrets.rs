@@ -1,5 +1,8 @@
 //! Where the errors of handlers and destinations appear, and where they don't.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use einmal::operator::{Filter, Operator};
 use einmal::relay::{Destination, Outgoing, Undelivered};
 use einmal::{Context, Failure, MemoryStore};
@@ -84,4 +87,33 @@ async fn secrets_in_urls_are_neither_logged_nor_stored() {
     }
     running.stop().await.unwrap();
     assert!(!logs.text().contains("hush"), "{}", logs.text());
+}
+
+/// A destination whose error names the number of the delivery, so that it differs each time.
+struct Changing(Arc<AtomicU32>);
+
+#[async_trait::async_trait]
+impl Destination for Changing {
+    async fn deliver(&self, _: &Outgoing) -> Result<(), Undelivered> {
+        Err(Undelivered::down(format!("cause {}", self.0.fetch_add(1, Ordering::SeqCst))))
+    }
+}
+
+#[tokio::test]
+async fn changed_cause_of_an_outage_is_logged_without_flooding_the_log() {
+    let logs = Logs::default();
+    // With a single subscriber, `tracing` caches the interest of whichever thread logs first.
+    let [first, _second] = [(); 2].map(|()| logs.subscriber(tracing::Level::WARN));
+    let _capture = tracing::dispatcher::set_default(&first);
+    let store = MemoryStore::default();
+    let jobs = jobs_with(&store, &["ada-sends"]).await;
+    let deliveries = Arc::new(AtomicU32::new(0));
+    let destination = Changing(Arc::clone(&deliveries));
+    let running =
+        Running::start(Service::builder(store).consume(jobs, Plain(fail)).destination("out", destination));
+    until_async("four deliveries", TIMEOUT, async || deliveries.load(Ordering::SeqCst) >= 4).await;
+    running.stop().await.unwrap();
+    assert_eq!(logs.count(&["the destination is down", "cause 0"]), 1, "{}", logs.text());
+    assert_eq!(logs.count(&["with another error", "cause 1"]), 1, "{}", logs.text());
+    assert_eq!(logs.count(&["with another error"]), 1, "{}", logs.text());
 }

@@ -12,6 +12,8 @@ use crate::store::queue::QueueName;
 const PROBE_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(10));
 /// The upper limit for a `retry_after` that the destination requests.
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(24 * 3600);
+/// The shortest time between two log lines about a changed error, because an error's text can differ for each probe.
+const CHANGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Pause<'a> {
     queue: &'a QueueName,
@@ -19,11 +21,15 @@ pub(super) struct Pause<'a> {
     clock: &'a dyn Clock,
     /// While paused: the time of the next probe, and the number of failed probes.
     paused: Option<(Duration, u32)>,
+    /// The error that the log has named last.
+    logged_error: String,
+    /// The time from which a changed error may be logged.
+    quiet_until: Duration,
 }
 
 impl<'a> Pause<'a> {
     pub(super) const fn new(queue: &'a QueueName, health: &'a HealthCell, clock: &'a dyn Clock) -> Self {
-        Self { queue, health, clock, paused: None }
+        Self { queue, health, clock, paused: None, logged_error: String::new(), quiet_until: Duration::ZERO }
     }
 
     /// Returns the time of the next probe, or `None` if the destination is not paused.
@@ -53,6 +59,11 @@ impl<'a> Pause<'a> {
         let was_long = was_until.is_some_and(|until| until > now + PROBE_BACKOFF.max);
         if was_until.is_none() || end.is_some() && !was_long {
             tracing::warn!(destination, why = %error, until = end, "the destination is down; deliveries are paused and no attempts are counted");
+            self.logged_error.clone_from(&error.message);
+        } else if error.message != self.logged_error && now >= self.quiet_until {
+            tracing::warn!(destination, why = %error, "the destination is still unavailable, with another error");
+            self.logged_error.clone_from(&error.message);
+            self.quiet_until = now + CHANGE_LOG_INTERVAL;
         }
         let end =
             end.map(|end| format!("; as it has asked, nothing is sent before {end}")).unwrap_or_default();
