@@ -237,7 +237,9 @@ where
             Ok(Ok(response)) => {
                 let (parts, body) = response.into_parts();
                 finished_writes = writes.zip(Some(Responded::new(&parts)));
-                route.record_by_policy(parts, body).await
+                let recorded = route.record_by_policy(parts, body).await;
+                route.warn_if_not_replayable(&claim.key, &recorded);
+                recorded
             }
             Ok(Err(error)) => RecordedResponse { response: Err(error), record: None, code: None },
             Err(panic) => {

@@ -3,8 +3,10 @@
 use std::panic::AssertUnwindSafe;
 
 use bytes::Bytes;
+use einmal::__private::log_repeated;
+use einmal::DedupKey;
 use futures_util::FutureExt;
-use http::{HeaderValue, Response, header, response};
+use http::{HeaderMap, HeaderValue, Response, header, response};
 
 use crate::body::{self, Body, ReadResult, Timeout};
 use crate::problem;
@@ -45,12 +47,25 @@ impl Route {
         recorded
     }
 
+    /// Warns if the client gets a response that its retry can't get. A broken body has been logged already, and an
+    /// event stream is never meant to be replayed.
+    pub(crate) fn warn_if_not_replayable<R, E>(&self, key: &DedupKey, recorded: &RecordedResponse<R, E>) {
+        let Ok(response) = &recorded.response else { return };
+        let lacks_body = recorded.record.as_deref().is_some_and(replay::lacks_body);
+        if lacks_body && recorded.code.is_none() && !is_stream(response.headers()) {
+            log_repeated!(warn, format_args!("{} {}", self.label, self.max_response);
+                %key, max_response_body = self.max_response,
+                "the response exceeds `max_response_body` or `max_response_time`, or has trailers, so it is not \
+                 stored, and a retry will get 410");
+        }
+    }
+
     /// Records a response regardless of the policy.
     pub(crate) async fn record<R, E>(&self, parts: response::Parts, body: R) -> RecordedResponse<R, E>
     where
         R: http_body::Body<Data = Bytes>,
     {
-        let (body, record) = match is_stream(&parts) {
+        let (body, record) = match is_stream(&parts.headers) {
             true => (Body::unread(body), None),
             false => match self.read(body).await {
                 ReadResult::Whole { bytes, trailers: None } => {
@@ -120,9 +135,9 @@ impl Route {
 }
 
 /// Returns whether the response is a server-sent event stream, which has no end to wait for.
-fn is_stream(response: &response::Parts) -> bool {
+fn is_stream(headers: &HeaderMap) -> bool {
     const EVENTS: &[u8] = b"text/event-stream";
-    let content_type = response.headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let content_type = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
     let name = content_type.and_then(|value| value.get(..EVENTS.len()));
     name.is_some_and(|name| name.eq_ignore_ascii_case(EVENTS))
 }

@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::routing::post as on_post;
 use bytes::Bytes;
 use einmal_http::{DoNotKeep, IdempotencyLayerBuilder, ResponsePolicy};
+use einmal_test_support::logs::Logs;
 use einmal_testkit::ManualClock;
 use futures_util::{StreamExt, stream};
 use http::header::{self, HeaderMap, HeaderName};
@@ -178,6 +179,19 @@ async fn oversized_response_is_delivered_and_duplicates_get_410() {
         assert!(String::from_utf8_lossy(&again.body).contains("status 201"));
         assert_eq!(runs.load(Ordering::SeqCst), 1);
     }
+}
+
+#[tokio::test]
+async fn oversized_response_is_logged_once_with_its_key_and_the_setting() {
+    let logs = Logs::warnings();
+    let clock = ManualClock::new();
+    let layer = layer(&clock, &store(&clock)).max_response_body(17);
+    let (server, _) = serve_responses(layer, || response(201, &[], "01234567890123456789")).await;
+    for key in ["oversized-1", "oversized-2"] {
+        assert_eq!(fetch(server, post("/", key, "100")).await.status, StatusCode::CREATED);
+    }
+    let lines = logs.lines(&["max_response_body=17", "a retry will get 410"]);
+    assert!(matches!(&lines[..], [line] if line.contains("oversized-1")), "{lines:?}");
 }
 
 #[tokio::test]
