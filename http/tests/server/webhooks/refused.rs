@@ -117,3 +117,15 @@ async fn outage_logs_the_id_of_each_webhook_that_is_never_resent() {
         }
     }
 }
+
+/// Anyone can send an unverified ID, and the manual says that the log leaves it out.
+#[tokio::test]
+async fn wrong_secret_is_logged_once_and_without_an_id() {
+    let logs = Logs::warnings();
+    let endpoint = Endpoint::new("wrong-secret", true);
+    for _ in 0..10 {
+        assert_eq!(endpoint.status(signed("wrong", "unverified-id")).await, 401);
+    }
+    assert_eq!(logs.count(&["/wrong-secret", "webhook refused"]), 1);
+    assert_eq!(logs.count(&["unverified-id"]), 0);
+}
