@@ -171,7 +171,9 @@ pub mod __private {
     pub use crate::health::{HealthIssue, IssueKind, IssueText, QueueIssueKind};
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
-    pub use crate::jobs::decode::{JobDecoder, enqueue_events, holds_keys, job_without_id};
+    pub use crate::jobs::decode::{
+        JobDecoder, duplicate_counter, enqueue_events, holds_keys, job_without_id,
+    };
     pub use crate::jobs::failed_message::read_failed_message;
     pub use crate::jobs::hook::{dead_letter_hook, hooked_destination, with_dead_letter_hook};
     pub use crate::jobs::intake::{declare_unattended, warn_if_store_is_too_small};
@@ -241,6 +243,7 @@ pub mod __private {
     pub use crate::worker::input::backups::{BackupId, Backups};
     pub use crate::worker::reader_lease::{Reader, ReaderLease};
     pub use crate::worker::reports::deployment::Deployment;
+    pub use crate::worker::reports::summary::DuplicateCounter;
     pub use crate::worker::start_check::{
         LogSource, LogStart, check_volume, check_webhook, volatile_directory,
     };

@@ -64,7 +64,7 @@ use processing::fair_semaphore::FairSemaphore;
 use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
 use reports::blocked_partitions::BlockedPartitions;
-use reports::summary::Counters;
+use reports::summary::{Counters, DuplicateCounter};
 use start_check::StartCheck;
 use tokio::sync::mpsc::{Receiver, Sender};
 
@@ -172,7 +172,7 @@ struct Shared {
     start_check: StartCheck,
     /// The total number of slots.
     handlers: usize,
-    counters: Counters,
+    counters: Arc<Counters>,
     health: HealthCell,
     stalled_after: Duration,
     /// Raised when no more handlers may start.
@@ -309,7 +309,7 @@ impl Worker {
             has_enough_handlers: Arc::default(),
             handover: handover::Handovers::new(&flow, config.lanes, order_rule),
             handlers: limits.handlers,
-            counters: Counters::new(&flow.client.scope_label),
+            counters: Arc::new(Counters::new(&flow.client.scope_label)),
             health,
             stalled_after: config.stalled_after,
             closing: Signal::default(),
@@ -338,6 +338,10 @@ impl Worker {
     pub(crate) fn count(&self, result: FinalResult) {
         self.shared.counters.record_received(1);
         self.shared.counters.record_result(result);
+    }
+
+    pub(crate) fn duplicate_counter(&self) -> DuplicateCounter {
+        DuplicateCounter(Arc::clone(&self.shared.counters))
     }
 
     /// Stops the worker because its source has found that the store failed permanently.

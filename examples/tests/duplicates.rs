@@ -101,5 +101,5 @@ fn stripe_example_skips_the_duplicate_and_refuses_another_secret() {
     let log = stop_after(example, handled);
     assert_eq!(log.matches(handled).count(), 1);
     let summary = log.lines().find(|line| line.contains("/stripe has stopped")).unwrap();
-    assert!(summary.contains("succeeded=1") && !summary.contains("duplicates"), "{summary}");
+    assert!(summary.contains("succeeded=1") && summary.contains("duplicates=1"), "{summary}");
 }

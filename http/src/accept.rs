@@ -19,6 +19,7 @@ mod runner;
 mod status;
 mod stored_request;
 
+use einmal::__private::DuplicateCounter;
 use einmal::jobs::{JobWorker, Jobs, MAX_JOB};
 use tokio_util::sync::CancellationToken;
 
@@ -57,4 +58,5 @@ pub(crate) struct Acceptor {
     addresses: Addresses,
     /// Cancelled when the worker stops. Requests then stop waiting, so that they do not delay the server's shutdown.
     worker_ended: std::sync::OnceLock<CancellationToken>,
+    duplicates: std::sync::OnceLock<DuplicateCounter>,
 }

@@ -164,8 +164,8 @@ impl Wiring {
         self.parts.push((name, Box::pin(run)));
     }
 
-    /// Adds a worker, which must run until the shutdown. The worker of a queue in the store logs no count of
-    /// duplicates, because they are skipped before they are queued.
+    /// Adds a worker, which must run until the shutdown. The worker of a queue in the store logs its duplicates only
+    /// if there are any, because those that `Jobs::enqueue` skips are not counted.
     pub(crate) fn add_worker(
         &mut self,
         name: String,

@@ -11,6 +11,7 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::identify::NotNow;
 use crate::message::identify::{IdRule, Identify};
 use crate::message::stand_in;
+use crate::worker::reports::summary::DuplicateCounter;
 
 pub(super) const TOO_LARGE_FOR_STORE: &str =
     "it is too large for the store's queue: raise `max_bytes` or free disk space";
@@ -36,6 +37,12 @@ pub async fn enqueue_events(
 #[must_use]
 pub fn holds_keys(worker: &JobWorker) -> bool {
     worker.worker.flow().dead_letter_holds_key()
+}
+
+/// Returns the counter for the duplicates that never reach `worker`, because they are not enqueued.
+#[must_use]
+pub fn duplicate_counter(worker: &JobWorker) -> DuplicateCounter {
+    worker.worker.duplicate_counter()
 }
 
 /// Returns the job with which an `event` without an ID waits for its turn, or `None` if the event has no key to hold. Its

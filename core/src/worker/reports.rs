@@ -8,5 +8,5 @@ pub(super) mod flood;
 mod full_pool;
 pub(super) mod housekeeping;
 pub(crate) mod missing_keys;
-pub(super) mod summary;
+pub(crate) mod summary;
 pub(super) mod watchdog;

@@ -87,7 +87,12 @@ async fn store_request(
     let jobs = acceptor.jobs.in_scope(key.scope().clone());
     match jobs.enqueue(job.compared_by(Some(fingerprint))).await {
         Ok(Enqueued::New) => Ok(None),
-        Ok(Enqueued::Known(status)) => Ok(Some(status)),
+        Ok(Enqueued::Known(status)) => {
+            if let Some(duplicates) = acceptor.duplicates.get() {
+                duplicates.increment();
+            }
+            Ok(Some(status))
+        }
         Err(JobError::InProgress(_)) => Err(problem::in_progress(acceptor.settings.retry_after)),
         Err(JobError::Conflict(_)) => {
             tracing::warn!(%key, "idempotency key reused with a different request");

@@ -392,8 +392,13 @@ impl IdempotencyLayerBuilder {
         let addresses = Addresses::new(&accept.base, config, jobs.name())?;
         let recovers = accept.recover.is_some();
         route.endpoint = einmal::__private::monitor_routes(&route.idempotent, Some(jobs.name()));
-        let acceptor =
-            Arc::new(Acceptor { settings: accept, jobs, addresses, worker_ended: OnceLock::new() });
+        let acceptor = Arc::new(Acceptor {
+            settings: accept,
+            jobs,
+            addresses,
+            worker_ended: OnceLock::new(),
+            duplicates: OnceLock::new(),
+        });
         route.acceptor = Some(Arc::clone(&acceptor));
         let route = Arc::new(route);
         if recovers {
@@ -407,6 +412,7 @@ impl IdempotencyLayerBuilder {
         let worker = worker
             .build_run(store, Runner::new(Arc::clone(&route), Arc::clone(&acceptor), routes.clone()))?;
         acceptor.worker_ended.get_or_init(|| worker.ended());
+        acceptor.duplicates.get_or_init(|| einmal::__private::duplicate_counter(&worker));
         Ok(Accepting { routes, layer, operations: Operations::new(route, acceptor), worker })
     }
 }

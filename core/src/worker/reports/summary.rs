@@ -171,3 +171,15 @@ impl Counters {
         }
     }
 }
+
+/// For adapters that enqueue jobs: counts the duplicates that they drop as deliveries of the queue's worker.
+#[derive(Debug)]
+pub struct DuplicateCounter(pub(in crate::worker) Arc<Counters>);
+
+impl DuplicateCounter {
+    /// Counts one delivery whose ID was already known.
+    pub fn increment(&self) {
+        self.0.record_received(1);
+        self.0.record_result(FinalResult::Duplicate);
+    }
+}

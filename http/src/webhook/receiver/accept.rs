@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use einmal::__private::{JobDecoder, enqueue_events, job_without_id, log_repeated};
-use einmal::jobs::{Job, JobError, Jobs, MAX_JOB};
+use einmal::__private::{DuplicateCounter, JobDecoder, enqueue_events, job_without_id, log_repeated};
+use einmal::jobs::{Enqueued, Job, JobError, Jobs, MAX_JOB};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,
     Scope, Unsettled,
@@ -28,6 +28,7 @@ pub(super) struct Admission {
     /// Whether an event without an ID waits for its turn, so that its dead letter can hold its ordering key.
     pub(super) holds_keys: bool,
     pub(super) dead_letters: Arc<dyn DeadLetters>,
+    pub(super) duplicates: DuplicateCounter,
 }
 
 impl Admission {
@@ -105,6 +106,9 @@ impl Admission {
         })?;
         let is_in_progress = results.iter().any(|result| matches!(result, Err(JobError::InProgress(_))));
         for (identified, result) in identified.into_iter().zip(results) {
+            if matches!(result, Ok(Enqueued::Known(_))) {
+                self.duplicates.increment();
+            }
             let (Some((id, event)), Err(JobError::Conflict(_))) = (identified, result) else { continue };
             endpoint.unusable.record("its ID was already used for a message with different content");
             dead_letters.push(

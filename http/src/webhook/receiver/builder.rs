@@ -512,10 +512,8 @@ impl WebhookReceiverBuilder {
             None => worker,
         };
         let worker = build_worker(worker, store, handler)?.preparing(with_json_from_form);
-        einmal::__private::identify_dead_letters(
-            &worker,
-            super::redrive::identify(&self.provider, self.tenants.as_ref(), &self.clock),
-        );
+        let identify = super::redrive::identify(&self.provider, self.tenants.as_ref(), &self.clock);
+        einmal::__private::identify_dead_letters(&worker, identify);
         let admission = Admission {
             decoder: JobDecoder::new(&worker),
             jobs,
@@ -524,6 +522,7 @@ impl WebhookReceiverBuilder {
             fingerprint: self.fingerprint.clone(),
             ordering_key: self.ordering_keys.pop(),
             holds_keys: einmal::__private::holds_keys(&worker),
+            duplicates: einmal::__private::duplicate_counter(&worker),
             dead_letters,
         };
         Ok((self.receiver(&scope, ReceiverMode::Accept(admission), worker.unusable_messages()), worker))

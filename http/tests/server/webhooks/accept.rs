@@ -114,6 +114,16 @@ impl AcceptFixture {
 }
 
 #[tokio::test]
+async fn resent_events_count_as_duplicates_of_the_worker() {
+    let fixture = AcceptFixture::new(batch_provider(), |builder| builder).await;
+    for ids in [[1, 2], [1, 2], [2, 3]] {
+        assert_eq!(fixture.status(batch_request(ids)).await, 204);
+    }
+    let summary = fixture.worker.as_ref().unwrap().summary();
+    assert_eq!((summary.received, summary.duplicate, summary.in_flight), (3, 3, 0));
+}
+
+#[tokio::test]
 async fn webhook_and_duplicates_are_acknowledged_while_the_handler_runs() {
     let mut fixture = AcceptFixture::new(batch_provider(), |builder| builder).await;
     fixture.start_worker();
