@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use einmal::__private::adapt::UNREADABLE;
-use einmal::__private::{Exclusions, describe_overtaken, parked_again, remove_old_doubts};
+use einmal::__private::{Exclusions, describe_overtaken, old_keys, parked_again, remove_old_doubts};
 use einmal::operator::{
     Group, KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
 };
@@ -412,6 +412,12 @@ fn describe_preview(preview: &Preview, calls_again: bool) -> String {
         .iter()
         .enumerate()
         .filter(|(index, (count, _))| *count > 0 || (*index == 0 && resent + foreign + needs_id == 0));
-    let lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
+    let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
+    if let count @ 1.. = old_keys(preview) {
+        lines.push(format!(
+            "Older than `key_lifetime`, and without steps: {count} of those that will run. Providers may have \
+             forgotten their idempotency keys, so a call that took effect under `downstream_key` can take effect again."
+        ));
+    }
     lines.join("\n")
 }

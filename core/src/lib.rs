@@ -214,7 +214,7 @@ pub mod __private {
     pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
     pub use crate::operator::queues::{ONLY_COPY_WARNING, is_destination, is_only_copy, shell_word};
-    pub use crate::operator::redrive::candidate::parked_again;
+    pub use crate::operator::redrive::candidate::{old_keys, parked_again};
     pub use crate::operator::redrive::explain_redrive_wait;
     pub use crate::operator::redrive::in_flight::{InFlightDeadLetters, find_in_flight};
     pub use crate::operator::redrive::overtaken::describe_overtaken;

@@ -1,7 +1,7 @@
 //! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
-use einmal::__private::{describe_overtaken, find_in_flight, parked_again};
+use einmal::__private::{describe_overtaken, find_in_flight, old_keys, parked_again};
 use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
 use maud::{Markup, html};
 
@@ -306,6 +306,12 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
                     dt { @if !estimate.is_exact { small { "about " } } span data-count=(name) { (number(dead_letters)) } }
                     dd { (text) }
                 }
+            }
+        }
+        @if old_keys(preview) > 0 {
+            p.notice.warn {
+                "Older than key_lifetime, and without steps: " (number(old_keys(preview))) " of those that will run. "
+                "Providers may have forgotten their idempotency keys, so a call that took effect under downstream_key can take effect again."
             }
         }
         @if !estimate.is_exact {

@@ -280,3 +280,10 @@ async fn long_search_archive_and_delete_show_progress_and_then_their_result() {
     }
     assert_eq!(fixture.dead_letter_ids(true).await, ["old"]);
 }
+
+#[tokio::test]
+async fn redrive_warns_that_providers_may_have_forgotten_old_keys() {
+    let router = Fixture::new().await.router();
+    let page = open(&router, "/move?action=redrive").await;
+    page.assert_shows(&["without steps: 2 of those that will run", "may have forgotten"]);
+}

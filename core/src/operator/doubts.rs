@@ -115,6 +115,14 @@ fn has_old_doubt(step: &StoredStep, now: Timestamp) -> bool {
     step.doubt().is_some_and(|doubt| doubt.is_old(now))
 }
 
+/// A dead letter that a redrive would run.
+pub(super) struct PlannedRun<'a> {
+    pub(super) key: &'a DedupKey,
+    pub(super) has_record: bool,
+    /// Whether it is older than `key_lifetime`.
+    pub(super) is_old: bool,
+}
+
 impl Operator {
     async fn readable_steps(&self, key: &DedupKey) -> Result<Vec<StoredStep>, StoreError> {
         Ok(unless_damaged(self.store.steps_of(key).await)?.unwrap_or_default())
@@ -141,24 +149,25 @@ impl Operator {
         }
     }
 
-    /// Moves those `runs` of `preview` that have an old doubt to `in_doubt`. Each has a key, and whether that has a
-    /// record.
+    /// Moves those `runs` of `preview` that have an old doubt to `in_doubt`, and counts the old ones that have no steps.
     pub(super) async fn preview_doubts(
         &self,
-        runs: &[(&DedupKey, bool)],
+        runs: &[PlannedRun<'_>],
         preview: &mut Preview,
     ) -> Result<(), StoreError> {
         if runs.is_empty() || self.has_no_steps().await {
+            preview.old_keys += runs.iter().filter(|run| run.is_old).count() as u64;
             return Ok(());
         }
         let now = self.call(self.store.store_time()).await?;
-        let all_steps = join_calls(runs.iter().map(|(key, _)| self.readable_steps(key)).collect()).await?;
-        for (&(_, has_record), steps) in runs.iter().zip(all_steps) {
+        let all_steps = join_calls(runs.iter().map(|run| self.readable_steps(run.key)).collect()).await?;
+        for (run, steps) in runs.iter().zip(all_steps) {
+            preview.old_keys += u64::from(run.is_old && steps.is_empty());
             // A step that must not repeat parks its message even after `remove_old_doubts`.
             if steps.iter().any(|step| has_old_doubt(step, now))
                 && !steps.iter().any(StoredStep::needs_operator)
             {
-                *if has_record { &mut preview.run } else { &mut preview.run_as_new } -= 1;
+                *if run.has_record { &mut preview.run } else { &mut preview.run_as_new } -= 1;
                 preview.in_doubt += 1;
             }
         }

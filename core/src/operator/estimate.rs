@@ -47,6 +47,7 @@ impl Operator {
             scaled_sum += *count;
         }
         preview.parked_again = (preview.parked_again * total / SAMPLE_SIZE).min(preview.run);
+        preview.old_keys = (preview.old_keys * total / SAMPLE_SIZE).min(preview.run + preview.run_as_new);
         Ok(Estimate { preview, checked: sample.len(), is_exact: false })
     }
 }

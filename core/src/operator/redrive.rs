@@ -6,6 +6,7 @@
 //! - `split` holds the events of a message that has several.
 //! - `redrivability` explains that decision to an operator.
 //! - `in_flight` finds the dead letters that a redrive is running.
+//! - `old_keys` finds the dead letters whose keys a provider may have forgotten.
 //! - `order` restores the order of each key.
 //! - `overtaken` warns about the dead letters that newer messages have overtaken.
 //! - `progress` tracks the counts and the rate limit.
@@ -21,6 +22,7 @@ pub(crate) mod candidate;
 mod identify;
 pub(crate) mod in_flight;
 pub(crate) mod log;
+mod old_keys;
 mod order;
 pub(crate) mod overtaken;
 pub(crate) mod progress;

@@ -108,6 +108,9 @@ pub struct Report {
     /// What it reads from a log, once it has committed a position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) reader: Option<LogReader>,
+    /// Its policy's `key_lifetime`, unless that is the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) key_lifetime: Option<Duration>,
 }
 
 /// A Kafka consumer group or NATS consumer.
@@ -199,6 +202,7 @@ impl Report {
             reads_originals: true,
             unread_sources: Vec::new(),
             reader: None,
+            key_lifetime: None,
         }
     }
 }
@@ -242,6 +246,7 @@ impl Operator {
             report.increment = None;
             report.reads_originals = false;
             report.reader = None;
+            report.key_lifetime = None;
         }
         let endpoints = if request_age.is_some() { self.endpoint_reports().await? } else { Vec::new() };
         Ok(WorkerStatus { reports, is_live: request_age.is_some(), endpoints })

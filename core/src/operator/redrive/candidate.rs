@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::RedriveOptions;
 use super::identify::{Found, identify, unavailable, with_field_order};
 use super::log::LogEntry;
+use super::old_keys::KeyLifetimes;
 use super::progress::MAX_IN_FLIGHT;
 use super::split::Split;
 use crate::claim::{Fence, Phase, Record};
@@ -21,6 +22,7 @@ use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identity;
+use crate::operator::doubts::PlannedRun;
 use crate::operator::index::NumberedRows;
 use crate::operator::markers::{Marker, REDRIVEN_WITH_ID};
 use crate::operator::{
@@ -72,6 +74,15 @@ pub struct Preview {
     /// How many of `run` have an interrupted step that must not repeat, and would be parked again.
     #[serde(skip)]
     pub(in crate::operator) parked_again: u64,
+    /// How many of `run` and `run_as_new` have no steps, and are older than `key_lifetime`.
+    #[serde(skip)]
+    pub(in crate::operator) old_keys: u64,
+}
+
+/// Returns how many of the dead letters that would run have downstream keys that a provider may have forgotten.
+#[must_use]
+pub const fn old_keys(preview: &Preview) -> u64 {
+    preview.old_keys
 }
 
 /// Returns how many of [`Preview::run`] would stop at an interrupted step that must not repeat.
@@ -134,6 +145,8 @@ pub(crate) struct Candidate {
     pub(crate) split: Option<Split>,
     /// The reason and error of the earlier failure.
     cause: String,
+    /// The earliest known time of its attempts.
+    first_at: Timestamp,
     /// Whether the message has expired or has made a hook's job, and the operator has not included such messages.
     pub(crate) is_excluded: bool,
     /// Whether the hook's job is a reason for that.
@@ -235,12 +248,15 @@ impl Candidate {
         }
         let is_excluded_by_hook = is_hooked && !options.include_hooked;
         let is_excluded = is_excluded_by_hook || is_expired && !include_expired;
+        let known_time = stored.metadata.first_at.or(stored.metadata.last_at);
+        let first_at = known_time.unwrap_or_else(|| operator.now_minus(row.age));
         let whole = Self {
             key,
             key_source,
             stored,
             split: None,
             cause,
+            first_at,
             is_excluded,
             is_excluded_by_hook,
             fingerprints: Vec::new(),
@@ -259,6 +275,7 @@ impl Candidate {
                         stored,
                         split: None,
                         cause,
+                        first_at,
                         is_excluded,
                         is_excluded_by_hook,
                         fingerprints: Vec::new(),
@@ -476,6 +493,7 @@ impl Operator {
     /// When the store fails, or the options are invalid for this selection.
     pub async fn preview(&self, selection: &Selection, options: &RedriveOptions) -> Result<Preview> {
         let claimed_kinds = options.check(self, selection).await?;
+        let lifetimes = KeyLifetimes::read(self).await;
         let mut preview = Preview::default();
         let mut checked = 0;
         for (queue, part) in &selection.parts {
@@ -523,7 +541,11 @@ impl Operator {
                         parked.push(self.has_unknown_effect(&dead_letter.key));
                     }
                     if matches!(decision, RedriveDecision::Run(_)) {
-                        runs.push((&dead_letter.key, record.is_some()));
+                        let key = &dead_letter.key;
+                        // An assigned ID has new keys in any case.
+                        let is_old =
+                            options.as_id.is_none() && lifetimes.is_old(key.scope(), dead_letter.first_at);
+                        runs.push(PlannedRun { key, has_record: record.is_some(), is_old });
                     }
                     *match decision {
                         RedriveDecision::IdReused => &mut preview.id_reused,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::flow::execution::rebuild::Log;
 use crate::operator::workers::{LogReader, POLL_INTERVAL};
 use crate::operator::{OpenBreaker, Operator, Report};
+use crate::policy::Policy;
 use crate::worker::Shared;
 use crate::worker_duties::history::Recorder;
 
@@ -17,8 +18,10 @@ pub(super) struct Status {
 
 impl Status {
     pub(super) fn new(Shared { flow, .. }: &Shared) -> Self {
-        let recorder = Recorder::new(Report::new(flow.identifier.scope.clone()));
-        Self { recorder, previous: (flow.clock.monotonic(), 0) }
+        let mut report = Report::new(flow.identifier.scope.clone());
+        let lifetime = flow.policy.key_lifetime();
+        report.key_lifetime = (lifetime != Policy::default().key_lifetime()).then_some(lifetime);
+        Self { recorder: Recorder::new(report), previous: (flow.clock.monotonic(), 0) }
     }
 
     #[allow(clippy::cast_precision_loss, reason = "it is a rate")]

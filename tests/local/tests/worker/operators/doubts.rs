@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal::__private::{complete_step, remove_old_doubts};
+use einmal::__private::{complete_step, old_keys, remove_old_doubts};
 use einmal::Step;
 use einmal::operator::{Decided, Decision, RedriveState};
 
@@ -145,4 +145,34 @@ async fn parks_for_old_doubts_do_not_halt_a_redrive_and_a_handlers_parks_do() {
         // The doubts take no slot of the ramp-up, whose first step has three.
         assert!((6..=expected.2).contains(&ended.counts.failed), "{ended:?}");
     }
+}
+
+impl Fixture {
+    /// Returns how many dead letters would run, and how many of those have old keys.
+    async fn preview_old_keys(&self) -> (u64, u64) {
+        let preview =
+            self.operator.preview(&self.select_all().await, &RedriveOptions::default()).await.unwrap();
+        (preview.run + preview.run_as_new, old_keys(&preview))
+    }
+}
+
+#[tokio::test]
+async fn preview_counts_old_dead_letters_only_if_they_have_no_steps() {
+    let fixture = Fixture::with_doubts(&["a", "plain-b"]).await;
+    assert_eq!(fixture.preview_old_keys().await, (2, 0));
+    fixture.skip_hours(24).await;
+    assert_eq!(fixture.preview_old_keys().await, (1, 1));
+}
+
+#[tokio::test]
+async fn preview_uses_the_key_lifetime_of_the_worker() {
+    let policy = einmal::Policy::builder().key_lifetime(48 * HOUR).build().unwrap();
+    let mut fixture = Fixture::with_settings(|settings| settings.policy(policy));
+    fixture.deliver(["a"]).await;
+    // The worker stores its report within a minute.
+    advance_time(&fixture.clock, 70 * SECOND).await;
+    fixture.skip_hours(24).await;
+    assert_eq!(fixture.preview_old_keys().await, (1, 0));
+    fixture.skip_hours(25).await;
+    assert_eq!(fixture.preview_old_keys().await, (1, 1));
 }
