@@ -101,8 +101,10 @@ async fn redrive_dead_letter(operator: &Operator, key: &DedupKey, actor: &Actor)
     let scope = Some(key.scope().as_str().to_owned());
     let selection =
         operator.select(&Filter { scope, letter: Some(dead_letter), ..Filter::default() }).await?;
-    // The message has had part of its effect, so it continues even if it has expired since.
-    let options = RedriveOptions { include_expired: true, ..RedriveOptions::default() };
+    // The message has had part of its effect, so it continues even if it has expired since. Its unfinished step also
+    // shows that it has never been completed.
+    let options =
+        RedriveOptions { include_expired: true, include_unrecorded: true, ..RedriveOptions::default() };
     Ok(operator.redrive(&selection, &options, actor).await?.redrives)
 }
 

@@ -54,6 +54,10 @@ pub(crate) struct RedriveArgs {
     /// job may have undone their finished steps, which do not run again.
     #[arg(long)]
     include_hooked: bool,
+    /// Also run dead letters that `collect` imported without a record of their ID. By default, they are left out,
+    /// because they may be the broker's copies of dead letters that were redriven long ago, and would run again.
+    #[arg(long)]
+    include_unrecorded: bool,
     /// Call the steps again that have been in doubt for longer than their provider remembers a key. A call that did
     /// take effect is then repeated.
     #[arg(long, conflicts_with = "as_id")]
@@ -154,6 +158,7 @@ async fn redrive(
         as_id: args.as_id.clone(),
         include_expired: args.include_expired,
         include_hooked: args.include_hooked,
+        include_unrecorded: args.include_unrecorded,
     };
     let selection = store.operator.matching(args.filter.content()).select(&filter).await?;
     if selection.is_empty() {
@@ -248,7 +253,7 @@ async fn redrive(
         remove_old_doubts(&store.operator, &selection, &options, &actor).await?;
     }
     output.started = store.operator.redrive(&selection, &options, &actor).await?;
-    let Started { redrives: ids, resent, left, .. } = &output.started;
+    let Started { redrives: ids, resent, left, unrecorded, .. } = &output.started;
     if *resent > 0 {
         errln!("Returned {} to the outbox.", text::count_dead_letters(resent));
     }
@@ -271,6 +276,12 @@ async fn redrive(
     if *left > 0 {
         errln!("Skipped {} that can't be read.", text::count_dead_letters(left));
     }
+    if *unrecorded > 0 {
+        errln!(
+            "Left out {} that `collect` imported without a record. See --include-unrecorded.",
+            text::count_dead_letters(unrecorded)
+        );
+    }
     if needs_id > 0 && output.redrives.iter().any(|redrive| redrive.counts.refused > 0) {
         explain_skipped(&selection, needs_id);
     }
@@ -280,7 +291,7 @@ async fn redrive(
              separate message, redrive it under a new ID with --dead-letter and --as. Otherwise archive it."
         );
     }
-    Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
+    Ok(if *left + *unrecorded > 0 && exit == Exit::Success { Exit::Partial } else { exit })
 }
 
 /// Says why a worker may have skipped the `needs_id` dead letters whose ID is missing or taken.
@@ -403,6 +414,11 @@ fn describe_preview(preview: &Preview, calls_again: bool) -> String {
             preview.hooked,
             "will be skipped: the consumer's `on_dead_letter` job may have undone its steps, so it runs only with \
              --include-hooked. A key that it holds stays held until you pass that flag or archive it",
+        ),
+        (
+            preview.unrecorded,
+            "will be left out: `collect` found no record of the ID, so the message may have been redriven long ago. \
+             Archive it, or pass --include-unrecorded if it has never been completed",
         ),
         (unreadable, "will be skipped: the dead letter can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),

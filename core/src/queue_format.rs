@@ -48,6 +48,7 @@ pub(crate) struct DecodedEntry {
     /// Present if the entry is a dead letter, or was redriven from one.
     pub(crate) metadata: Option<Metadata>,
     failed_attempts: Vec<FailedAttempt>,
+    is_unrecorded: bool,
 }
 
 impl DecodedEntry {
@@ -67,7 +68,12 @@ impl DecodedEntry {
             let message_id = Some(key.id().clone());
             Some(Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None })
         })?;
-        Some(StoredDeadLetter { metadata, delivery: self.delivery, failed_attempts: self.failed_attempts })
+        Some(StoredDeadLetter {
+            metadata,
+            delivery: self.delivery,
+            failed_attempts: self.failed_attempts,
+            is_unrecorded: self.is_unrecorded,
+        })
     }
 
     pub(crate) fn read(queue: &QueueName, body: &[u8]) -> Option<Self> {
@@ -79,6 +85,7 @@ impl DecodedEntry {
                 delivery: stored.delivery,
                 metadata: Some(stored.metadata),
                 failed_attempts: stored.failed_attempts,
+                is_unrecorded: stored.is_unrecorded,
             });
         }
         let Content { ordering_key, address, key, headers, content_type, payload, part, .. } = content;
@@ -109,6 +116,12 @@ impl DecodedEntry {
         let has_stand_in_id =
             key_and_fingerprint.as_ref().is_some_and(|(key, _)| stand_in::is_stand_in(key.id().as_str()));
         let delivery = if has_stand_in_id { stand_in::restore(delivery) } else { delivery };
-        Some(Self { delivery, key_and_fingerprint, metadata: None, failed_attempts: Vec::new() })
+        Some(Self {
+            delivery,
+            key_and_fingerprint,
+            metadata: None,
+            failed_attempts: Vec::new(),
+            is_unrecorded: false,
+        })
     }
 }

@@ -2,7 +2,7 @@
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
 use einmal::__private::{describe_overtaken, find_in_flight, old_keys, parked_again};
-use einmal::operator::{Estimate, Filter, RedriveOptions, Selection};
+use einmal::operator::{Estimate, Filter, Preview, RedriveOptions, Selection};
 use maud::{Markup, html};
 
 use super::{Confirmation, redirect_with_counts};
@@ -97,6 +97,7 @@ impl ActionRequest {
             as_id: context.id("as_id")?,
             include_expired: context.form.get("include_expired").is_some(),
             include_hooked: context.form.get("include_hooked").is_some(),
+            include_unrecorded: context.form.get("include_unrecorded").is_some(),
         };
         let selection = select(context, &filter).await?;
         if selection.is_empty() {
@@ -107,15 +108,12 @@ impl ActionRequest {
 
     async fn confirmation(self, context: &RequestContext) -> PageResult {
         let Self { action, filter, params, options, selection } = self;
-        let mut has_expired = false;
-        let mut has_hooked = false;
+        let mut fields = html! {};
         let effect = match action {
             DeadLetterAction::Redrive => {
                 let warnings = redrive_warnings(context, &selection).await?;
                 let estimate = context.operator().estimate(&selection, &options).await?;
-                has_hooked = estimate.preview.hooked > 0;
-                // A dead letter that has made a job is counted as such even if it has expired too.
-                has_expired = estimate.preview.expired > 0 || has_hooked;
+                fields = redrive_fields(&options, &estimate.preview);
                 let overtaken = describe_overtaken(context.operator(), &selection).await?;
                 html! {
                     (redrive_effect(&estimate, &options))
@@ -169,7 +167,7 @@ impl ActionRequest {
                 h2 { "What will happen" }
                 (effect)
             },
-            fields: html! { @if action == DeadLetterAction::Redrive { (redrive_fields(&options, has_expired, has_hooked)) } },
+            fields,
             target: action.link(&params.with("as_id", as_id).with_all("pick", context.query.all("pick"))),
             digest: selection.digest(),
             cancel: filter::params(&context.query).link(back),
@@ -205,9 +203,10 @@ async fn perform(context: RequestContext) -> PageResult {
         DeadLetterAction::Delete => operator.delete(&selection, &actor).await?,
         DeadLetterAction::Redrive => {
             let started = operator.redrive(&selection, &options, &actor).await?;
-            let planned = (selection.len() as u64).saturating_sub(started.resent + started.left);
+            let left = started.left + started.unrecorded;
+            let planned = (selection.len() as u64).saturating_sub(started.resent + left);
             let counts = Params::new("n", planned.to_string()).with("resent", started.resent.to_string());
-            let counts = counts.with("left", started.left.to_string());
+            let counts = counts.with("left", left.to_string());
             return Ok(redirect_with_counts("overview", "redrive", counts));
         }
     };
@@ -291,6 +290,11 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
             preview.hooked,
             "will be skipped unless you include it below: the consumer's on_dead_letter job may have undone its steps.",
         ),
+        (
+            "unrecorded",
+            preview.unrecorded,
+            "will be left out unless you include it below: it was imported without a record of its ID, so it may have been redriven long ago.",
+        ),
         ("unreadable", preview.unreadable, "will be skipped: the dead letter cannot be read."),
         (
             "gone",
@@ -323,7 +327,11 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
     }
 }
 
-fn redrive_fields(options: &RedriveOptions, has_expired: bool, has_hooked: bool) -> Markup {
+fn redrive_fields(options: &RedriveOptions, preview: &Preview) -> Markup {
+    // A dead letter is counted only under the first of these reasons, but the later ones may apply too.
+    let has_unrecorded = preview.unrecorded > 0;
+    let has_hooked = preview.hooked > 0 || has_unrecorded;
+    let has_expired = preview.expired > 0 || has_hooked;
     html! {
         .fields {
             label {
@@ -340,6 +348,9 @@ fn redrive_fields(options: &RedriveOptions, has_expired: bool, has_hooked: bool)
         }
         @if has_hooked {
             label.pick { input type="checkbox" name="include_hooked" value="1"; " Also run the dead letters that have made a job, without repeating their finished steps" }
+        }
+        @if has_unrecorded {
+            label.pick { input type="checkbox" name="include_unrecorded" value="1"; " Also run the imported dead letters without a record, even if they have run before" }
         }
     }
 }

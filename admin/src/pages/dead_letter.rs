@@ -85,7 +85,7 @@ pub(super) async fn heading(
             h1 { (title) }
             @if context.can_operate() {
                 p.buttons {
-                    @if can_run || matches!(state, Redrivability::Completed | Redrivability::IdReused | Redrivability::Expired | Redrivability::Hooked) { (next_step.button(&params, "", can_run)) }
+                    @if can_run || matches!(state, Redrivability::Completed | Redrivability::IdReused | Redrivability::Expired | Redrivability::Hooked | Redrivability::Unrecorded) { (next_step.button(&params, "", can_run)) }
                     (discard.button(&params, "", false))
                 }
             }

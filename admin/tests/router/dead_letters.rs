@@ -287,3 +287,28 @@ async fn redrive_warns_that_providers_may_have_forgotten_old_keys() {
     let page = open(&router, "/move?action=redrive").await;
     page.assert_shows(&["without steps: 2 of those that will run", "may have forgotten"]);
 }
+
+#[tokio::test]
+async fn import_without_a_record_is_redriven_only_if_its_box_is_checked() {
+    use einmal::operator::Reading;
+    use einmal::{Delivery, Position};
+
+    let fixture = Fixture::new().await;
+    let headers = [
+        ("einmal-scope", "orders"),
+        ("einmal-id", "c"),
+        ("einmal-letter-id", "c"),
+        ("einmal-reason", "rejected"),
+    ];
+    let headers = headers.map(|(name, value)| (name.into(), Some(value.into())));
+    let copy = Delivery::new(Position::in_queue("dead"), None).with_headers(headers.into_iter().collect());
+    fixture.operator.collect_unless_completed(&[copy], None, Reading::Moves).await.unwrap();
+    let router = fixture.router();
+    let path = "/move?action=redrive&reason=rejected";
+    open(&router, path).await.assert_shows(&["will be left out", "even if they have run before"]);
+    // The fixture has one redrive already.
+    for (fields, redrives) in [("", 1), ("&include_unrecorded=1", 2)] {
+        confirm(&router, path, fields).await;
+        assert_eq!(fixture.operator.redrives().await.unwrap().len(), redrives);
+    }
+}

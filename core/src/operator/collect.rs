@@ -6,7 +6,7 @@ use std::str::FromStr;
 use super::markers::{COLLECTED, Marker};
 use super::search::Query;
 use super::{Filter, Operator, Result, join_calls};
-use crate::claim::Phase;
+use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
 use crate::dead_letter::DeadLetter;
 use crate::error::StoreError;
@@ -41,7 +41,8 @@ pub enum Collected {
 
 impl Operator {
     /// Stores `dead_letters` that were read from a broker with [their headers](DeadLetter::headers), and returns one
-    /// result for each. `scope` is used for those that name no scope.
+    /// result for each. `scope` is used for those that name no scope. If any of them may have been redriven before, use
+    /// [`collect_unless_completed`](Self::collect_unless_completed).
     ///
     /// # Errors
     /// When the store fails. Some may have been stored, and it is safe to pass all of them again.
@@ -59,6 +60,9 @@ impl Operator {
     ///
     /// The dead letter is still stored if only a worker can compare its content with the completed message's, as with
     /// a format or a custom fingerprint.
+    ///
+    /// If the store has no record of the ID, the message may have been completed long ago. Its dead letter is stored with
+    /// a mark, and a redrive leaves it out unless it [includes](super::RedriveOptions::include_unrecorded) it.
     ///
     /// # Errors
     /// When the store fails. Some may have been stored, and it is safe to pass all of them again.
@@ -95,14 +99,21 @@ impl Operator {
         reading: Reading,
         skips_completed: bool,
     ) -> Result<Collected, StoreError> {
-        let Some((stored, reason)) = parse_dead_letter(dead_letter, scope) else {
+        let Some((mut stored, reason)) = parse_dead_letter(dead_letter, scope) else {
             return Ok(Collected::NoScope);
         };
+        let mut is_completed = false;
+        // Other kinds of dead letters, such as conflicts, may have another message's ID.
+        if let Some(key) = stored.key().filter(|_| skips_completed && stored.metadata.is_operation) {
+            match self.call(self.store.get(&key)).await? {
+                Some(record) => is_completed = is_completed_by(&record, &stored.delivery, key.id()),
+                None => stored.is_unrecorded = true,
+            }
+        }
         let entry = stored.entry(&worker_queue(feeds, &stored)).ok_or_else(encoding_error)?;
         let description =
             header_text(dead_letter, "einmal-detail").or(header_text(dead_letter, "einmal-last-error"));
         let history = history(header_number(dead_letter, "einmal-attempts").unwrap_or_default(), description);
-        let is_completed = skips_completed && self.is_message_completed(&stored).await?;
         let result = if is_completed { Collected::Known } else { Collected::Stored };
         let store = async {
             if is_completed { Ok(()) } else { self.call(self.queue()?.bury(entry, reason, history)).await }
@@ -113,16 +124,6 @@ impl Operator {
 
         let is_new = self.run_with_marker(Marker::new(COLLECTED, &stored)?, store).await?;
         Ok(if is_new { result } else { Collected::Known })
-    }
-
-    async fn is_message_completed(&self, stored: &StoredDeadLetter) -> Result<bool, StoreError> {
-        // Other kinds of dead letters, such as conflicts, may have another message's ID.
-        let Some(key) = stored.key().filter(|_| stored.metadata.is_operation) else { return Ok(false) };
-        let Some(record) = self.call(self.store.get(&key)).await? else { return Ok(false) };
-        // A different message may have used the ID after the record of the failure expired.
-        let is_same =
-            record.fingerprint.is_none_or(|it| it.is_known_to_match(&stored.delivery, key.id().as_str()));
-        Ok(is_same && matches!(record.phase, Phase::Completed(_)))
     }
 
     /// Removes duplicate dead letters, and returns how many it removed. Duplicates arise when a worker has stored a
@@ -137,6 +138,13 @@ impl Operator {
         }
         Ok(removed)
     }
+}
+
+/// Returns whether `record` shows that `delivery` has been completed.
+fn is_completed_by(record: &Record, delivery: &Delivery, id: &MessageId) -> bool {
+    // A different message may have used the ID after the record of the failure expired.
+    let is_same = record.fingerprint.is_none_or(|it| it.is_known_to_match(delivery, id.as_str()));
+    is_same && matches!(record.phase, Phase::Completed(_))
 }
 
 /// Returns the queue of the worker that can redrive `stored`. A job's position is its queue.
@@ -211,5 +219,6 @@ fn parse_dead_letter(dead_letter: &Delivery, scope: Option<&Scope>) -> Option<(S
         .with_position(position)
         .with_headers(headers)
         .with_sent_at(time("einmal-sent-at"));
-    Some((StoredDeadLetter { metadata, delivery, failed_attempts: Vec::new() }, reason.to_owned()))
+    let stored = StoredDeadLetter { metadata, delivery, failed_attempts: Vec::new(), is_unrecorded: false };
+    Some((stored, reason.to_owned()))
 }

@@ -81,6 +81,9 @@ pub struct DeadLetterInfo {
     /// The hash of an outbox message's ordering key, which its delivery lacks if it also has a record key.
     #[serde(skip)]
     pub(super) outbox_order_hash: Option<String>,
+    /// Whether it was imported while the store had no record of its ID.
+    #[serde(skip)]
+    pub(super) is_unrecorded: bool,
 }
 
 impl DeadLetterInfo {
@@ -122,6 +125,7 @@ impl DeadLetterInfo {
             first_at: metadata.and_then(|metadata| metadata.first_at),
             at: metadata.and_then(|metadata| metadata.last_at).unwrap_or(at),
             is_archived: false,
+            is_unrecorded: stored.as_ref().is_some_and(|stored| stored.is_unrecorded),
             carried_names: carried_names(listed.history.last_error.as_deref(), delivery.as_ref()),
             outbox_order_hash: if stored.is_none() { outbox_order_hash(&listed.body) } else { None },
             delivery,

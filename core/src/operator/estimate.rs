@@ -36,12 +36,24 @@ impl Operator {
         let sample = sample(selection, total);
         let mut preview = self.preview(&sample, options).await?;
         let Preview {
-            run, run_as_new, in_doubt, answered, id_reused, refused, expired, hooked, gone, ..
+            run,
+            run_as_new,
+            in_doubt,
+            answered,
+            id_reused,
+            refused,
+            expired,
+            hooked,
+            unrecorded,
+            gone,
+            ..
         } = &mut preview;
         // Scaling the running sum leaves no rounding error in the total.
         let mut sum = 0;
         let mut scaled_sum = 0;
-        for count in [run, run_as_new, in_doubt, answered, id_reused, refused, expired, hooked, gone] {
+        for count in
+            [run, run_as_new, in_doubt, answered, id_reused, refused, expired, hooked, unrecorded, gone]
+        {
             sum += *count;
             *count = sum * total / SAMPLE_SIZE - scaled_sum;
             scaled_sum += *count;

@@ -43,6 +43,7 @@ use crate::error::{InvalidSetting, StoreError, within};
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::store::queue::{AcceptRequest, EntryId, ListKind, Listed, NoteRequest, QueueName};
 use crate::store::system_tables::{REDRIVES_PREFIX, encoding_error, new_row, redrive_queue};
+use order::Arranged;
 use progress::Progress;
 
 pub use candidate::Preview;
@@ -87,15 +88,32 @@ pub struct RedriveOptions {
     /// because [that job](crate::jobs::FailedMessage) may have undone the finished steps, which do not run again.
     #[serde(default)]
     pub include_hooked: bool,
+    /// Whether dead letters run although they were [imported](Operator::collect_unless_completed) without a record of
+    /// their ID. By default they are left out, because they may be a broker's copies of dead letters that were redriven
+    /// long ago.
+    #[serde(default)]
+    pub include_unrecorded: bool,
 }
 
 impl Default for RedriveOptions {
     fn default() -> Self {
-        Self { rate: 100, max_failed: 20, as_id: None, include_expired: false, include_hooked: false }
+        Self {
+            rate: 100,
+            max_failed: 20,
+            as_id: None,
+            include_expired: false,
+            include_hooked: false,
+            include_unrecorded: false,
+        }
     }
 }
 
 impl RedriveOptions {
+    /// Returns whether the dead letters that were imported without a record stay. An assigned ID has no past.
+    pub(in crate::operator) const fn skips_unrecorded(&self) -> bool {
+        !self.include_unrecorded && self.as_id.is_none()
+    }
+
     /// Validates the options, and returns the kinds of dead letters that belong in a plan's `numbers`.
     async fn check(&self, operator: &Operator, selection: &Selection) -> Result<[DeadLetterKind; 2]> {
         within("rate", &self.rate, 1..=10_000)?;
@@ -146,6 +164,8 @@ pub struct Started {
     pub resent: u64,
     /// The number of dead letters that were skipped, because they can't be read.
     pub left: u64,
+    /// The number of dead letters that were left out. See [`RedriveOptions::include_unrecorded`].
+    pub unrecorded: u64,
 }
 
 /// The state of a redrive.
@@ -291,7 +311,8 @@ impl Operator {
     /// once (`einmal redrive --as`), provided that the store doesn't know that ID.
     ///
     /// An expired message is skipped, unless the options [include it](RedriveOptions::include_expired).
-    /// So is a dead letter that has [made a job](RedriveOptions::include_hooked).
+    /// So is a dead letter that has [made a job](RedriveOptions::include_hooked), or that was
+    /// [imported without a record](RedriveOptions::include_unrecorded).
     ///
     /// Messages that the broker or another program dead-lettered have the reason `foreign`. The worker determines their
     /// IDs during the redrive, which is refused with `per_topic` or position-based IDs.
@@ -325,10 +346,11 @@ impl Operator {
             for numbers in to_resend.chunks(512) {
                 started.resent += self.call(self.queue()?.resend(queue, numbers.to_vec())).await?;
             }
-            if planned == 0 {
+            let Arranged { reordered, unrecorded } = self.arrange(queue, &mut to_redrive, options).await?;
+            started.unrecorded += unrecorded as u64;
+            if planned == unrecorded {
                 continue;
             }
-            let reordered = self.take_misordered(queue, &mut to_redrive).await?;
             let actor = actor.clone();
             let options = options.clone();
             let plan = Plan {

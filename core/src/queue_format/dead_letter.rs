@@ -18,8 +18,13 @@ use crate::outcome::truncate_reason;
 use crate::store::queue::{Entry, History, QueueName};
 
 /// The `address` of a dead letter. Its `key` field holds an [`Envelope`], followed by the failed attempts if any are
-/// known, and then by the delivery's decoded JSON if it has any. A stored dead letter can end after the envelope.
+/// known, and then by the delivery's decoded JSON if it has any, and by [`UNRECORDED`] if it applies. A stored dead letter
+/// can end after the envelope.
 pub(super) const ADDRESS: &str = "einmal:letter";
+
+/// Stores [`StoredDeadLetter::is_unrecorded`]. Its first byte is a length that exceeds the rest, so that no version takes
+/// it for decoded JSON. A header would reach the handler, which could forward it.
+const UNRECORDED: &[u8] = b"\x7funrecorded";
 
 /// The reason of a dead letter that the broker or another program created.
 pub(crate) const FOREIGN: &str = "foreign";
@@ -58,6 +63,9 @@ pub(crate) struct StoredDeadLetter {
     pub(crate) metadata: Metadata,
     pub(crate) delivery: Delivery,
     pub(crate) failed_attempts: Vec<FailedAttempt>,
+    /// Whether it was imported while the store had no record of its ID. It may then be the broker's copy of a dead
+    /// letter that was redriven long ago.
+    pub(crate) is_unrecorded: bool,
 }
 
 impl StoredDeadLetter {
@@ -76,6 +84,7 @@ impl StoredDeadLetter {
             metadata,
             delivery: dead_letter.delivery.clone(),
             failed_attempts: dead_letter.failed_attempts.clone(),
+            is_unrecorded: false,
         }
     }
 
@@ -129,7 +138,8 @@ impl StoredDeadLetter {
             is_operation: true,
             ..self.metadata.clone()
         };
-        Self { metadata, delivery: self.delivery.clone().with_headers(headers), failed_attempts: Vec::new() }
+        let delivery = self.delivery.clone().with_headers(headers);
+        Self { metadata, delivery, failed_attempts: Vec::new(), is_unrecorded: false }
     }
 
     /// Returns the entry of a broker's message that waits in the store. If it has a `held_key`, its order hash
@@ -150,7 +160,8 @@ impl StoredDeadLetter {
         let metadata =
             Metadata { id: None, scope, message_id, is_operation: true, first_at: None, last_at: None };
         let ordering_key = held_key.map(|key| ordering_key(delivery.position().source(), key).into());
-        Self { metadata, delivery, failed_attempts: Vec::new() }.encode(queue, ordering_key)
+        Self { metadata, delivery, failed_attempts: Vec::new(), is_unrecorded: false }
+            .encode(queue, ordering_key)
     }
 
     pub(crate) fn entry(&self, queue: &QueueName) -> Option<Entry> {
@@ -174,11 +185,14 @@ impl StoredDeadLetter {
             original: delivery.original().map(|KeptOriginal(bytes)| bytes.clone()),
         };
         let mut key = postcard::to_vec(&envelope).ok()?;
-        if !self.failed_attempts.is_empty() || delivery.decoded_json().is_some() {
+        if !self.failed_attempts.is_empty() || delivery.decoded_json().is_some() || self.is_unrecorded {
             key.extend(postcard::to_vec(&self.failed_attempts).ok()?);
         }
         if let Some(json) = delivery.decoded_json() {
             key.extend(postcard::to_vec(json).ok()?);
+        }
+        if self.is_unrecorded {
+            key.extend_from_slice(UNRECORDED);
         }
         let headers = delivery.headers().iter();
         let content = Content {
@@ -204,7 +218,11 @@ impl StoredDeadLetter {
         let (Envelope { metadata, source, in_log, record_key, sent_at, empty, original }, rest) =
             postcard::take_from_bytes(key.as_deref()?).ok()?;
         let (failed_attempts, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let json: Option<Bytes> = postcard::from_bytes(rest).ok();
+        let (json, rest) = match postcard::take_from_bytes::<Bytes>(rest) {
+            Ok((json, after_json)) => (Some(json), after_json),
+            Err(_) => (None, rest),
+        };
+        let is_unrecorded = rest.starts_with(UNRECORDED);
         let position = match in_log {
             Some((partition, offset)) => Position::in_log(source, partition, offset),
             None => Position::in_queue(source),
@@ -222,13 +240,13 @@ impl StoredDeadLetter {
             .with_sent_at(sent_at);
         let delivery = original.into_iter().map(KeptOriginal).fold(delivery, Delivery::with_original);
         let delivery = json.into_iter().fold(delivery, Delivery::with_json);
-        Some(Self { metadata, delivery, failed_attempts }.without_guard())
+        Some(Self { metadata, delivery, failed_attempts, is_unrecorded }.without_guard())
     }
 
     /// Undoes the storing of a message under a stand-in ID. If a 0.2 worker has dead-lettered that message, it has taken
     /// the stand-in for the ID of an operation.
     fn without_guard(self) -> Self {
-        let Self { mut metadata, mut delivery, failed_attempts } = self;
+        let Self { mut metadata, mut delivery, failed_attempts, is_unrecorded } = self;
         let has_stand_in_id =
             metadata.message_id.as_ref().is_some_and(|id| stand_in::is_stand_in(id.as_str()));
         if has_stand_in_id && stand_in::has_guard(&delivery) {
@@ -238,7 +256,7 @@ impl StoredDeadLetter {
                 metadata.is_operation = false;
             }
         }
-        Self { metadata, delivery, failed_attempts }
+        Self { metadata, delivery, failed_attempts, is_unrecorded }
     }
 }
 
@@ -281,6 +299,26 @@ mod tests {
             let entry = StoredDeadLetter::waiting_entry(delivery, &key, &QueueName::new("q").unwrap(), None);
             let read = StoredDeadLetter::read(Content::decode(&entry.unwrap().body).unwrap()).unwrap();
             assert_eq!((read.delivery.route(), read.delivery.headers().len()), (route.as_ref(), 0));
+        }
+    }
+
+    #[test]
+    fn unrecorded_mark_is_stored_without_becoming_a_header_or_json() {
+        assert!(postcard::from_bytes::<Bytes>(UNRECORDED).is_err(), "0.2.0 decodes the JSON this way");
+        let scope = Scope::new("s").unwrap();
+        for json in [None, Some(Bytes::from("{}"))] {
+            let delivery = Delivery::new(Position::in_queue("q"), None);
+            let delivery = json.clone().into_iter().fold(delivery, Delivery::with_json);
+            let dead_letter = DeadLetter::from_message(delivery, DeadLetterReason::Conflict, Timestamp::MIN);
+            for is_unrecorded in [false, true] {
+                let stored =
+                    StoredDeadLetter { is_unrecorded, ..StoredDeadLetter::new(&dead_letter, &scope) };
+                let body = stored.entry(&QueueName::new("q").unwrap()).unwrap().body;
+                let read = StoredDeadLetter::read(Content::decode(&body).unwrap()).unwrap();
+                assert_eq!(read.is_unrecorded, is_unrecorded);
+                assert_eq!(read.delivery.decoded_json().is_some(), json.is_some());
+                assert_eq!(read.delivery.headers().len(), 0);
+            }
         }
     }
 

@@ -216,7 +216,14 @@ impl Fixture {
         let at = |seconds: u64| Timestamp::from_micros(seconds * 1_000_000);
         assert_eq!((dead_letter.attempts, dead_letter.first_at, dead_letter.at), (3, Some(at(2)), at(3)));
         self.handler.fix();
-        self.redrive().await;
+        // The store has never seen this ID.
+        let refused = self.einmal(&["redrive", "--yes"]).output().unwrap();
+        let shown = String::from_utf8_lossy(&refused.stderr);
+        assert!(refused.status.code() == Some(1) && shown.contains("1 will be left out"), "{refused:?}");
+        assert!(shown.contains("--include-unrecorded"), "{shown}");
+        let included = self.einmal(&["redrive", "--yes", "--include-unrecorded"]).output().unwrap();
+        let shown = String::from_utf8_lossy(&included.stderr);
+        assert!(included.status.success() && shown.contains("without steps: 1 of those"), "{included:?}");
         let delivery = self.handler.only_delivery(0);
         assert_eq!((delivery.sent_at(), &**delivery.position().source()), (Some(at(1)), &*self.name));
         delivery

@@ -103,7 +103,7 @@ impl HolderLog {
     /// `has_hook` is whether the caller's dead letters make jobs. It spares a worker the search of its dead letters.
     pub(crate) fn update(&mut self, retries: &Retries, has_hook: bool, now: Duration) {
         self.0.retain(|_, logged_at| now < *logged_at + REMINDER_INTERVAL);
-        let exclusions = Exclusions { is_hooked: has_hook, is_expired: false };
+        let exclusions = Exclusions { is_hooked: has_hook, ..Exclusions::default() };
         let correction = retries.correction_advice().map(|advice| format!(" {advice}")).unwrap_or_default();
         for holder in &retries.holders {
             self.0.entry(holder.key.clone()).or_insert_with(|| {

@@ -59,6 +59,9 @@ pub struct Preview {
     pub expired: u64,
     /// Dead letters that would stay, because they have made a job. See [`RedriveOptions::include_hooked`].
     pub hooked: u64,
+    /// Dead letters that would stay, because they were imported without a record of their ID. See
+    /// [`RedriveOptions::include_unrecorded`].
+    pub unrecorded: u64,
     /// Dead letters from the broker or another program. Their worker determines their IDs, and runs them unless they
     /// are completed.
     pub foreign: u64,
@@ -147,7 +150,7 @@ pub(crate) struct Candidate {
     cause: String,
     /// The earliest known time of its attempts.
     first_at: Timestamp,
-    /// Whether the message has expired or has made a hook's job, and the operator has not included such messages.
+    /// Whether it has expired, has made a hook's job or is an unrecorded import, and the operator has not included it.
     pub(crate) is_excluded: bool,
     /// Whether the hook's job is a reason for that.
     is_excluded_by_hook: bool,
@@ -247,7 +250,8 @@ impl Candidate {
             cause = format!("{cause}; {EXPIRED}");
         }
         let is_excluded_by_hook = is_hooked && !options.include_hooked;
-        let is_excluded = is_excluded_by_hook || is_expired && !include_expired;
+        let is_left_out = stored.is_unrecorded && options.skips_unrecorded();
+        let is_excluded = is_excluded_by_hook || is_left_out || is_expired && !include_expired;
         let known_time = stored.metadata.first_at.or(stored.metadata.last_at);
         let first_at = known_time.unwrap_or_else(|| operator.now_minus(row.age));
         let whole = Self {
@@ -510,6 +514,11 @@ impl Operator {
                     let count = match kind {
                         DeadLetterKind::Foreign if options.as_id.is_none() => &mut preview.foreign,
                         _ if claimed_kinds.contains(&kind) => match candidates.read(number).await? {
+                            Some(dead_letter)
+                                if dead_letter.stored.is_unrecorded && options.skips_unrecorded() =>
+                            {
+                                &mut preview.unrecorded
+                            }
                             Some(dead_letter) => {
                                 bytes += dead_letter.size();
                                 batch.push(dead_letter);

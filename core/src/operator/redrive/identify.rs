@@ -96,6 +96,7 @@ pub(super) async fn identify(
             .with_headers(event.headers().to_vec())
             .with_part(event.part().cloned()),
         failed_attempts: Vec::new(),
+        is_unrecorded: stored.is_unrecorded,
     });
     Ok(Found::Events(dead_letters.zip(identities).collect()))
 }

@@ -49,6 +49,9 @@ pub enum Redrivability {
     /// It has made a job through `on_dead_letter`, so it runs only if you
     /// [include it](super::RedriveOptions::include_hooked).
     Hooked,
+    /// It was imported without a record of its ID, so it runs only if you
+    /// [include it](super::RedriveOptions::include_unrecorded).
+    Unrecorded,
 }
 
 impl Redrivability {
@@ -85,6 +88,10 @@ impl Redrivability {
             Self::Hooked => {
                 "This dead letter has made a job through `on_dead_letter`, which may have undone its finished steps. \
                  Those steps do not run again, so a redrive skips it unless you include it (`--include-hooked`)."
+            }
+            Self::Unrecorded => {
+                "This dead letter was imported without a record of its ID, so its message may have been completed \
+                 long ago. A redrive leaves it out unless you include it (`--include-unrecorded`)."
             }
             Self::Archived => "This dead letter is in the archive. Restore it to redrive it.",
             Self::Unreadable => "This dead letter can't be decoded, so it can only be archived.",
@@ -149,6 +156,9 @@ impl Operator {
         let record = self.records(dead_letter.key.iter().collect()).await?.pop().flatten();
         let exclusions = Exclusions::new(dead_letter, self.now());
         Ok(match Redrivability::new(dead_letter, record.as_ref()) {
+            Redrivability::Ready | Redrivability::Completed if exclusions.is_unrecorded => {
+                Redrivability::Unrecorded
+            }
             Redrivability::Ready if exclusions.is_hooked => Redrivability::Hooked,
             Redrivability::Ready if exclusions.is_expired => Redrivability::Expired,
             state => state,

@@ -100,8 +100,9 @@ impl Backups {
             last_at: None,
         };
         let delivery = (self.flow.dead_letters.originals.to_stored)(delivery.clone());
-        let entry =
-            StoredDeadLetter { metadata, delivery, failed_attempts: Vec::new() }.entry(&self.flow.queue);
+        let stored =
+            StoredDeadLetter { metadata, delivery, failed_attempts: Vec::new(), is_unrecorded: false };
+        let entry = stored.entry(&self.flow.queue);
         let mut entry =
             entry.ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the message can't be encoded"))?;
         entry.id = id.0;

@@ -71,6 +71,48 @@ async fn copy_of_a_completed_message_is_skipped_only_on_request() {
 }
 
 #[tokio::test]
+async fn copy_without_a_record_is_left_out_of_the_plan_unless_it_is_included() {
+    use einmal::operator::Redrivability;
+
+    let mut fixture = Fixture::new();
+    fixture.deliver(["a"]).await;
+    fixture.set_fixed(true);
+    fixture.redrive_all().await;
+    fixture.set_fixed(false);
+    fixture.deliver(["b"]).await;
+    fixture.set_fixed(true);
+    for id in ["a", "b"] {
+        fixture.store.forget(&key(id)).await.unwrap();
+    }
+    // The original of `b` is still in the store, which shows that it has not been redriven.
+    let copies = [0, 1].map(|index| read_from_broker(&fixture, index));
+    let operator = &fixture.operator;
+    operator.collect_unless_completed(&copies, None, Reading::Moves).await.unwrap();
+    assert_eq!(operator.remove_copies().await.unwrap(), 1);
+
+    let default = RedriveOptions::default();
+    let selection = fixture.select_all().await;
+    let preview = operator.preview(&selection, &default).await.unwrap();
+    assert_eq!((preview.run_as_new, preview.unrecorded), (1, 1));
+    let started = operator.redrive(&selection, &default, &ada()).await.unwrap();
+    assert_eq!(started.unrecorded, 1);
+    assert_eq!(counts(&fixture.wait_for_end(&started.redrives[0]).await), [1, 0, 0, 0, 0, 0, 0]);
+    fixture.assert_effects(&["a", "b"].map(String::from));
+
+    operator.archive(&fixture.select_all().await, &ada()).await.unwrap();
+    let archived = operator.select(&Filter { archived: true, ..Filter::default() }).await.unwrap();
+    operator.unarchive(&archived, &ada()).await.unwrap();
+    let copy = fixture.dead_letters().await.remove(0);
+    assert_eq!(operator.redrivability(&copy).await.unwrap(), Redrivability::Unrecorded);
+    let selection = fixture.select_all().await;
+    assert!(operator.redrive(&selection, &default, &ada()).await.unwrap().redrives.is_empty());
+
+    let including = RedriveOptions { include_unrecorded: true, ..default };
+    fixture.wait_for_end(&fixture.start_redrive(&selection, including).await).await;
+    fixture.assert_effects(&["a", "a", "b"].map(String::from));
+}
+
+#[tokio::test]
 async fn dead_letter_is_stored_if_a_different_message_has_completed_its_id() {
     let mut fixture = Fixture::new();
     fixture.deliver(["a"]).await;
