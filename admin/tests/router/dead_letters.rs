@@ -299,6 +299,7 @@ async fn import_without_a_record_is_redriven_only_if_its_box_is_checked() {
         ("einmal-id", "c"),
         ("einmal-letter-id", "c"),
         ("einmal-reason", "rejected"),
+        ("einmal-last-at", "1000000"),
     ];
     let headers = headers.map(|(name, value)| (name.into(), Some(value.into())));
     let copy = Delivery::new(Position::in_queue("dead"), None).with_headers(headers.into_iter().collect());

@@ -114,7 +114,8 @@ impl Jobs {
     /// from the job's `delivery`.
     ///
     /// A dead letter that has made a job through `on_dead_letter` stays too. It needs an operator's redrive with
-    /// [`include_hooked`](crate::operator::RedriveOptions::include_hooked).
+    /// [`include_hooked`](crate::operator::RedriveOptions::include_hooked). The same goes for an import without a record,
+    /// with [`include_unrecorded`](crate::operator::RedriveOptions::include_unrecorded).
     ///
     /// Finished steps are skipped. If you have changed the job's key, they run again, and a warning names them.
     ///
