@@ -12,6 +12,8 @@ async fn duplicate_finds_the_same_operation_before_during_and_after_its_run() {
     assert_eq!((first.header("retry-after"), first.header("cache-control")), (Some("3"), Some("no-store")));
     assert_eq!(expect_accepted(&server.fetch(post("/reports", "k1", "may")).await), (status, result));
 
+    assert_eq!(server.worker.as_ref().unwrap().summary().duplicate, 1);
+
     server.start_worker();
     fixture.work.wait_started(1).await;
     assert_eq!(expect_accepted(&server.fetch(post("/reports", "k1", "may")).await), (status, result));
