@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use einmal::__private::adapt::UNREADABLE;
-use einmal::__private::{Exclusions, describe_overtaken, parked_again, remove_old_doubts};
+use einmal::__private::{Exclusions, describe_overtaken, old_keys, parked_again, remove_old_doubts};
 use einmal::operator::{
     Group, KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
 };
@@ -54,6 +54,10 @@ pub(crate) struct RedriveArgs {
     /// job may have undone their finished steps, which do not run again.
     #[arg(long)]
     include_hooked: bool,
+    /// Also run dead letters that `collect` imported without a record of their ID. By default, they are left out,
+    /// because they may be the broker's copies of dead letters that were redriven long ago, and would run again.
+    #[arg(long)]
+    include_unrecorded: bool,
     /// Call the steps again that have been in doubt for longer than their provider remembers a key. A call that did
     /// take effect is then repeated.
     #[arg(long, conflicts_with = "as_id")]
@@ -154,6 +158,7 @@ async fn redrive(
         as_id: args.as_id.clone(),
         include_expired: args.include_expired,
         include_hooked: args.include_hooked,
+        include_unrecorded: args.include_unrecorded,
     };
     let selection = store.operator.matching(args.filter.content()).select(&filter).await?;
     if selection.is_empty() {
@@ -249,7 +254,7 @@ async fn redrive(
         remove_old_doubts(&store.operator, &selection, &options, &actor).await?;
     }
     output.started = store.operator.redrive(&selection, &options, &actor).await?;
-    let Started { redrives: ids, resent, left, .. } = &output.started;
+    let Started { redrives: ids, resent, left, unrecorded, .. } = &output.started;
     if *resent > 0 {
         errln!("Returned {} to the outbox.", text::count_dead_letters(resent));
     }
@@ -277,6 +282,12 @@ async fn redrive(
     if *left > 0 {
         errln!("Skipped {} that can't be read.", text::count_dead_letters(left));
     }
+    if *unrecorded > 0 {
+        errln!(
+            "Left out {} that `collect` imported without a record. See --include-unrecorded.",
+            text::count_dead_letters(unrecorded)
+        );
+    }
     if needs_id > 0 && output.redrives.iter().any(|redrive| redrive.counts.refused > 0) {
         explain_skipped(&selection, needs_id);
     }
@@ -286,7 +297,7 @@ async fn redrive(
              separate message, redrive it under a new ID with --dead-letter and --as. Otherwise archive it."
         );
     }
-    Ok(if *left > 0 && exit == Exit::Success { Exit::Partial } else { exit })
+    Ok(if *left + *unrecorded > 0 && exit == Exit::Success { Exit::Partial } else { exit })
 }
 
 /// Says why a worker may have skipped the `needs_id` dead letters whose ID is missing or taken.
@@ -410,6 +421,11 @@ fn describe_preview(preview: &Preview, calls_again: bool) -> String {
             "will be skipped: the consumer's `on_dead_letter` job may have undone its steps, so it runs only with \
              --include-hooked. A key that it holds stays held until you pass that flag or archive it",
         ),
+        (
+            preview.unrecorded,
+            "will be left out: `collect` found no record of the ID, so the message may have been redriven long ago. \
+             Archive it, or pass --include-unrecorded if it has never been completed",
+        ),
         (unreadable, "will be skipped: the dead letter can't be read"),
         (resent, "will be resent through the outbox, without a rate limit"),
         (gone, "will be skipped: someone else has just redriven or archived the dead letter"),
@@ -418,6 +434,12 @@ fn describe_preview(preview: &Preview, calls_again: bool) -> String {
         .iter()
         .enumerate()
         .filter(|(index, (count, _))| *count > 0 || (*index == 0 && resent + foreign + needs_id == 0));
-    let lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
+    let mut lines: Vec<_> = shown.map(|(_, (count, meaning))| format!("{count:>7} {meaning}")).collect();
+    if let count @ 1.. = old_keys(preview) {
+        lines.push(format!(
+            "Older than `key_lifetime`, and without steps: {count} of those that will run. Providers may have \
+             forgotten their idempotency keys, so a call that took effect under `downstream_key` can take effect again."
+        ));
+    }
     lines.join("\n")
 }
