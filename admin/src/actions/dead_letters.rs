@@ -1,7 +1,9 @@
 //! The actions on dead letters: redrive, archive, unarchive and delete. An action applies to exactly the dead letters
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
-use einmal::__private::{describe_overtaken, describe_release_by_archive, find_in_flight, old_keys, parked_again};
+use einmal::__private::{
+    describe_overtaken, describe_release_by_archive, find_in_flight, old_keys, parked_again,
+};
 use einmal::operator::{Estimate, Filter, Preview, RedriveOptions, Selection};
 use maud::{Markup, html};
 
