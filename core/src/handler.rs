@@ -217,7 +217,11 @@ pub(crate) enum FailureKind {
 
 impl Failure {
     const fn from_kind(kind: FailureKind) -> Self {
-        Self { kind, source: None, leaves_doubt: false }
+        Self::from_parts(kind, None)
+    }
+
+    pub(crate) const fn from_parts(kind: FailureKind, source: Option<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { kind, source, leaves_doubt: false }
     }
 
     /// Returns the store error behind this failure, if the store is at fault rather than the message.

@@ -552,13 +552,7 @@ async fn run_handler(
         Some(Ok(Err(failure))) if is_refusal(&failure) => {
             let kind = failure.kind.clone();
             let error = failure.chain().map(|chain| chain.to_string());
-            let copy = |_| {
-                Err(Failure {
-                    kind: kind.clone(),
-                    source: error.clone().map(Into::into),
-                    leaves_doubt: false,
-                })
-            };
+            let copy = |_| Err(Failure::from_parts(kind.clone(), error.clone().map(Into::into)));
             let effects = Effects::new(contexts.iter().map(copy).collect());
             drop(abort_guard);
             let snooze = if let FailureKind::Snooze(delay) = kind { Some(delay) } else { None };
