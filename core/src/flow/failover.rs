@@ -7,6 +7,7 @@
 //! Tested by `stored_retry_never_overtakes_a_lost_message_of_its_key`.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ const MAX_LEFT: usize = 16;
 pub(crate) struct FailoverGuard {
     /// The server on which messages may run. It is empty unless the consumer rereads after a failover.
     accepted: ServerCell,
+    /// Whether that server has lost a position, as in a restore without a restart. It then counts as a new one.
+    has_gone_back: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -48,7 +51,12 @@ impl FailoverGuard {
     /// Returns the store's server, if the consumer has yet to rewind for it.
     pub(crate) fn new_server(&self, flow: &Flow) -> Option<ServerId> {
         let accepted = self.accepted()?;
-        flow.client.store.local().server().filter(|server| *server != accepted)
+        let has_gone_back = self.has_gone_back.load(Ordering::SeqCst);
+        flow.client.store.local().server().filter(|server| *server != accepted || has_gone_back)
+    }
+
+    pub(super) fn record_lost_position(&self) {
+        self.has_gone_back.store(true, Ordering::SeqCst);
     }
 
     /// Lets messages run on `server`.
@@ -59,6 +67,7 @@ impl FailoverGuard {
             state.left.pop_front();
         }
         self.accepted.set(server);
+        self.has_gone_back.store(false, Ordering::SeqCst);
     }
 
     /// Returns whether this process has run messages on `server`.

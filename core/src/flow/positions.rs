@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Flow;
 use crate::clock::timeout;
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreErrorKind};
 use crate::process_state::SYNC_TIME;
 use crate::process_state::server::{ServerId, on_server};
 use crate::store::positions::{self, LogPosition, Merged, ReadLog};
@@ -58,6 +58,13 @@ impl StoredPositions {
         let position = &self.by_log.get(log)?.position;
         let generation = self.owner ^ u64::from(position.generation);
         Some(SavedPosition { generation, offset: *position.offsets.get(&partition)? })
+    }
+
+    /// Returns whether a position has gone back since the `earlier` read.
+    fn is_behind(&self, earlier: &Self) -> bool {
+        earlier.by_log.iter().any(|(log, earlier)| {
+            self.by_log.get(log).is_some_and(|merged| merged.position.is_behind(&earlier.position))
+        })
     }
 
     /// Returns the time from the last write of a position in `log` until this read.
@@ -140,10 +147,15 @@ impl Positions {
     }
 
     pub(crate) async fn read(&self, flow: &Flow) -> Result<Arc<StoredPositions>, StoreError> {
-        let server = self.state().server;
+        let (server, earlier) = {
+            let state = self.state();
+            (state.server, state.saved.clone())
+        };
         let stored = Arc::new(on_server(server, read_stored(flow, server)).await?);
         let mut state = self.state();
-        if state.server == server && state.saved.is_some() {
+        if server.is_some() && earlier.is_some_and(|earlier| stored.is_behind(&earlier)) {
+            flow.failover.record_lost_position();
+        } else if state.server == server && state.saved.is_some() {
             match flow.client.store.local().syncs_late() {
                 true => state.syncing = Some((flow.clock.monotonic() + SYNC_TIME, Arc::clone(&stored))),
                 false => state.saved = Some(Arc::clone(&stored)),
@@ -184,6 +196,13 @@ impl Positions {
         };
         if unsaved.is_empty() || !flow.mode.get().uses_store() {
             return Ok(());
+        }
+        // A save would hide a loss for which the consumer has yet to rewind.
+        if server.is_some() {
+            self.read(flow).await?;
+            if flow.failover.new_server(flow).is_some() {
+                return Err(StoreError::new(StoreErrorKind::Unavailable, "the consumer is about to rewind"));
+            }
         }
         let saved = on_server(server, positions::advance(&store_of(flow), &unsaved)).await;
         saved.inspect_err(|error| tracing::debug!(%error, "the consumer's position could not be stored"))?;

@@ -73,7 +73,8 @@ async fn compare(store: &TimedStore, current: &Identity, is_repaired: bool) -> R
              failed over to a replica that was behind, it lacks the writes of messages that were already acknowledged",
             changed.join(" and ")
         );
-        let fix = "in that case, replay those messages as docs/operations/restoring.md describes";
+        let fix = "a Kafka inbox then rereads those messages or stops; with any other consumer, replay them as \
+                   docs/operations/restoring.md describes";
         if is_repaired {
             tracing::info!("{found}. This service reads those messages again");
         } else {

@@ -61,6 +61,13 @@ impl LogPosition {
             .map(|(partition, offset)| Position::in_log(self.source.as_str(), *partition, *offset))
     }
 
+    /// Returns whether an offset is lower than in an `earlier` read, which only a loss of writes can cause.
+    pub(crate) fn is_behind(&self, earlier: &Self) -> bool {
+        let is_lower =
+            |(partition, offset): (&i32, &i64)| self.offsets.get(partition).is_some_and(|own| own < offset);
+        self.generation == earlier.generation && earlier.offsets.iter().any(is_lower)
+    }
+
     fn merge(&mut self, newer: Self) {
         if newer.generation > self.generation {
             *self = newer;

@@ -49,7 +49,7 @@ impl ConsumerState {
         };
         if is_enforced {
             tracing::info!(
-                "the store's server has restarted or failed over, so the consumer drains and rereads"
+                "the store has restarted, failed over or lost writes, so the consumer drains and rereads"
             );
             self.restart_all();
         }

@@ -162,6 +162,12 @@ impl ConsumerState {
     }
 
     fn skip_gap(&mut self, start: &Start) {
+        tracing::warn!(
+            next = start.committed,
+            "the lost messages of {} are skipped, because that is confirmed: remove the confirmation, which would also \
+             cover another loss",
+            start.tp
+        );
         self.continue_at(start);
         if let Some(partition) = self.ledger.live(&start.tp, start.epoch) {
             partition.history.raise_floor(start.committed.unwrap_or(0));

@@ -62,18 +62,39 @@ fn assert_stops_and_is_repaired(site: &Site) {
     assert_eq!(ran, Vec::from_iter(2..16));
 }
 
+fn dump(site: &Site) -> Vec<u8> {
+    site.server.cluster.client("pg_dump").output().unwrap().stdout
+}
+
+/// Replaces the tables in one transaction, without a restart of the server.
+fn restore_in_place(site: &Site, dump: &[u8]) {
+    let mut psql = site.server.cluster.client("psql");
+    psql.args(["--set=ON_ERROR_STOP=1", "--single-transaction", "--file=-"]);
+    let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let remove = einmal_services::postgres::drop_schema_sql("einmal") + "; DROP TABLE ledger, winners;\n";
+    psql.stdin.take().unwrap().write_all(&[remove.as_bytes(), dump].concat()).unwrap();
+    assert!(psql.wait().unwrap().success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_inbox_rereads_after_a_restore_into_the_same_database() {
+    let Some(site) = Site::new(Program::Inbox, 1).await else { return };
+    site.book(0..2);
+    let backup = dump(&site);
+    let replica = site.spawn();
+    site.pay(2..5);
+    site.until_named(5);
+
+    restore_in_place(&site, &backup);
+    site.pay(5..6);
+    site.assert_booked(0..6);
+    replica.stop();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_stops_the_consumer_and_the_printed_command_repairs_it() {
     let Some(mut site) = Site::new(Program::Inbox, PARTITIONS).await else { return };
-    let dump = |site: &Site| site.server.cluster.client("pg_dump").output().unwrap().stdout;
-    lose_payments(&mut site, dump, |site, dump| {
-        site.server.query("DROP SCHEMA einmal CASCADE; DROP TABLE ledger, winners");
-        let mut psql = site.server.cluster.client("psql");
-        let mut psql =
-            psql.arg("--set=ON_ERROR_STOP=1").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-        psql.stdin.take().unwrap().write_all(&dump).unwrap();
-        assert!(psql.wait().unwrap().success());
-    });
+    lose_payments(&mut site, dump, |site, dump| restore_in_place(site, &dump));
     assert_stops_and_is_repaired(&site);
     site.assert_booked(0..16);
 }
