@@ -72,7 +72,10 @@ async fn render(context: RequestContext) -> PageResult {
                         "It may wait in a queue that is too long to search here. "
                         code { "einmal get --all-scopes" } " reads all of it."
                     }
-                    @else { "It never arrived, was forgotten, or its retention has expired." }
+                    @else {
+                        "It never arrived, was forgotten, or its retention has expired. "
+                        "An ordering key has no record, and Find shows it only while it is held."
+                    }
                 },
             }
         }

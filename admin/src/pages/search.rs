@@ -40,6 +40,12 @@ async fn render(context: RequestContext) -> PageResult {
     let trimmed_search = link_to_trimmed_search(&context, &id);
 
     let scope = context.scope()?;
+    // The search for an ordering key reads many entries, and a message's own page lists what it holds.
+    if let Some(key) = scope.clone().map(|scope| DedupKey::new(scope, id.clone()))
+        && context.operator().key(&key).await?.is_some()
+    {
+        return Ok(redirect_to_message(&key));
+    }
     // Like the filter for record keys, this search would let a user discover a key by guessing.
     let held = if context.access.payloads && context.query.get("after").is_none() {
         find_held_keys(context.operator(), scope.as_ref(), id.as_str()).await?
@@ -53,9 +59,7 @@ async fn render(context: RequestContext) -> PageResult {
 
     if let Some(scope) = scope {
         let key = DedupKey::new(scope, id);
-        if let Some(link) = &trimmed_search
-            && context.operator().key(&key).await?.is_none()
-        {
+        if let Some(link) = &trimmed_search {
             return Ok(Redirect::to(link).into_response());
         }
         return Ok(redirect_to_message(&key));

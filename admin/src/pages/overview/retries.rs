@@ -12,6 +12,8 @@ use crate::params::Params;
 use crate::text::{number, short_text};
 
 const MAX_GROUPS: usize = 5;
+/// Outside a consumer's queue, a store may stop counting the held messages of a key at this number.
+const MAX_COUNTED: u64 = 100;
 
 pub(super) fn render(queues: &[Retries], now: Timestamp) -> Markup {
     let mut groups: Vec<(&RetryCounts, &RetryGroup)> = Vec::new();
@@ -31,11 +33,13 @@ pub(super) fn render(queues: &[Retries], now: Timestamp) -> Markup {
 fn row(counts: &RetryCounts, group: &RetryGroup, now: Timestamp) -> [Markup; 5] {
     let link = Params::new("queue", &counts.queue).with("group", &group.id).link("queue");
     let about = if counts.is_estimate { "about " } else { "" };
+    let may_be_capped = group.held >= MAX_COUNTED && !counts.queue.starts_with("consumer:");
+    let about_held = if may_be_capped { "at least " } else { about };
     [
         html! { a href=(link) { (short_text(group.cause())) } },
         short_text(&counts.queue),
         cell(format!("{about}{}", number(group.count))),
-        cell(format!("{about}{}", number(group.held))),
+        cell(format!("{about_held}{}", number(group.held))),
         next_attempt(group, now),
     ]
 }

@@ -89,7 +89,7 @@ impl Operator {
     async fn followers_of_dead_letters(
         &self,
         queue: &QueueName,
-        numbers: Vec<u64>,
+        mut numbers: Vec<u64>,
     ) -> Result<Followers, StoreError> {
         let mut placeholders = HashMap::new();
         let mut scan = BlockedScan::for_query(self, queue, None);
@@ -108,7 +108,9 @@ impl Operator {
 
         // A dead letter that a redrive is running is not archived.
         let in_flight = OpenPlans::read(self, queue).await?.in_flight(self).await?;
-        let mut rows = self.rows_by_number(queue, numbers.clone());
+        let is_truncated = numbers.len() > MAX_ENTRIES;
+        numbers.truncate(MAX_ENTRIES);
+        let mut rows = self.rows_by_number(queue, numbers.clone()).with_payloads(false);
         let mut heads = Vec::new();
         for number in numbers {
             if placeholders.is_empty() {
@@ -124,7 +126,8 @@ impl Operator {
             }
         }
         let followers = self.read_followers(queue, &heads, drop).await?;
-        Ok(Followers { is_minimum: is_minimum || followers.is_minimum, ..followers })
+        let may_miss_holders = is_minimum || (is_truncated && !placeholders.is_empty());
+        Ok(Followers { is_minimum: may_miss_holders || followers.is_minimum, ..followers })
     }
 
     /// Counts the entries behind `heads`, which are first entries of blocked keys, and passes those it reads to `visit`.

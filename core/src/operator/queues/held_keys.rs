@@ -9,7 +9,7 @@ use crate::error::StoreError;
 use crate::message::id::{DedupKey, Scope};
 use crate::operator::{ContentFilter, Operator, Result, join_calls};
 use crate::store::queue::QueueName;
-use crate::store::system_tables::is_queue_of;
+use crate::store::system_tables::{is_consumer_queue, is_queue_of};
 
 /// The most held messages of one key that are listed.
 const MAX_LISTED: usize = 20;
@@ -46,6 +46,10 @@ pub async fn find_held_keys(
     }
     let matching = operator.matching(ContentFilter::default().record_key(ordering_key));
     for queue in operator.queues_with_entries().await? {
+        // Only a queue of jobs has the entries of several scopes.
+        if is_consumer_queue(&queue) && scope.is_some_and(|scope| !is_queue_of(queue.as_str(), scope)) {
+            continue;
+        }
         let is_wanted = |first: &StoredEntry| {
             let has_scope = |scope: &Scope| {
                 is_queue_of(queue.as_str(), scope)
@@ -53,7 +57,7 @@ pub async fn find_held_keys(
             };
             scope.is_none_or(has_scope) && matching.matches_entry(&queue, &first.listed.body)
         };
-        let keys = operator.held_keys(&queue, is_wanted).await?;
+        let keys = operator.held_keys(&queue, MAX_KEYS, is_wanted).await?;
         found.extend(keys);
     }
     Ok(found)
@@ -68,7 +72,7 @@ pub async fn find_held_by(operator: &Operator, queue: &str, key: &DedupKey) -> R
     let is_wanted = |first: &StoredEntry| {
         first.claimed_key.as_ref() == Some(key) || first.lookup_key(&queue).as_ref() == Some(key)
     };
-    let mut found = operator.held_keys(&queue, is_wanted).await?;
+    let mut found = operator.held_keys(&queue, 1, is_wanted).await?;
     found.retain(|held_key| held_key.count > 0);
     Ok(found)
 }
@@ -77,15 +81,18 @@ impl Operator {
     async fn held_keys(
         &self,
         queue: &QueueName,
+        max: usize,
         is_wanted: impl Fn(&StoredEntry) -> bool + Send,
     ) -> Result<Vec<HeldKey>, StoreError> {
         let mut heads = Vec::new();
         let mut scan = BlockedScan::for_query(self, queue, None);
-        while let Some(mut page) = scan.next().await? {
+        while heads.len() < max
+            && let Some(mut page) = scan.next().await?
+        {
             page.retain(&is_wanted);
             heads.append(&mut page);
         }
-        heads.truncate(MAX_KEYS);
+        heads.truncate(max);
         let mut found = Vec::new();
         for head in heads {
             found.push(self.held_key(queue, head).await?);

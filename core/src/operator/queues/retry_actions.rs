@@ -43,8 +43,8 @@ impl RetryAction {
                 "Each message skips the rest of its delay. If it fails again, its retries continue."
             }
             Self::DeadLetter => {
-                "A worker turns each message into a dead letter, which you can redrive. Such a dead letter never \
-                 holds its key."
+                "A worker turns each message into a dead letter, which you can redrive. It holds its key only if \
+                 it did so before a redrive."
             }
         }
     }

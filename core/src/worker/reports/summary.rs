@@ -113,6 +113,8 @@ pub struct Summary {
 pub(in crate::worker) struct Counters {
     received: (AtomicU64, Metric),
     results: [(FinalResult, AtomicU64, Metric); FinalResult::ALL.len()],
+    /// The duplicates that were dropped before the queue. They are no progress of the worker, so they are in no metric.
+    dropped: AtomicU64,
     pub(in crate::worker) settle_seconds: Metric,
 }
 
@@ -129,6 +131,7 @@ impl Counters {
         Self {
             received: (AtomicU64::new(0), Metric::new(names::RECEIVED, scope)),
             results: FinalResult::ALL.map(result),
+            dropped: AtomicU64::new(0),
             settle_seconds: Metric::new(names::SETTLE_SECONDS, scope),
         }
     }
@@ -146,6 +149,13 @@ impl Counters {
     }
 
     pub(in crate::worker) fn summary(&self, observed: Observed) -> Summary {
+        let own = self.own_summary(observed);
+        let dropped = self.dropped.load(Ordering::Relaxed);
+        Summary { received: own.received + dropped, duplicate: own.duplicate + dropped, ..own }
+    }
+
+    /// Counts only the deliveries that have reached the worker.
+    pub(in crate::worker) fn own_summary(&self, observed: Observed) -> Summary {
         // Read the results first, so that a delivery received in between appears as in flight instead of going
         // missing.
         let results = self.results.each_ref().map(|(kind, count, _)| (*kind, count.load(Ordering::Relaxed)));
@@ -179,7 +189,6 @@ pub struct DuplicateCounter(pub(in crate::worker) Arc<Counters>);
 impl DuplicateCounter {
     /// Counts one delivery whose ID was already known.
     pub fn increment(&self) {
-        self.0.record_received(1);
-        self.0.record_result(FinalResult::Duplicate);
+        self.0.dropped.fetch_add(1, Ordering::Relaxed);
     }
 }

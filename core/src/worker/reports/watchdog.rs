@@ -104,7 +104,7 @@ impl<'a> Watchdog<'a> {
 
     fn no_progress_reason(&mut self, now: Duration) -> Option<IssueText> {
         let Shared { flow, counters, budget, health, .. } = self.shared;
-        let summary = counters.summary(Default::default());
+        let summary = counters.own_summary(Default::default());
         let finished = summary.received - summary.in_flight - summary.unsettled;
         let progress_marks =
             flow.client.activity.idle_mark().filter(|_| summary.in_flight > 0).map(|mark| (mark, finished));
