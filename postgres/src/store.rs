@@ -346,6 +346,9 @@ impl PostgresStore {
             Err(error) if error.is_retryable() => Err(error),
             Err(not_migrated) => {
                 let store = Self::connect(config).await.map_err(|error| {
+                    if error.to_string() == not_migrated.to_string() {
+                        return error;
+                    }
                     StoreError::new(error.kind(), format!("{error}; migrating failed: {not_migrated}"))
                 })?;
                 tracing::info!(error = %not_migrated, "the schema was not migrated, and is used as it is");

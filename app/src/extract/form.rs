@@ -39,7 +39,8 @@ pub struct Form<T>(pub T);
 
 impl<T: DeserializeOwned> Form<T> {
     /// Reads a form in the character encoding with this [label](https://encoding.spec.whatwg.org/#names-and-labels).
-    /// The message's ID, fingerprint and ordering key don't depend on it.
+    /// The message's ID, fingerprint and ordering key don't depend on it. If the consumer has a format, pass the
+    /// delivery's [`data`](einmal::Delivery::data) instead of the payload.
     ///
     /// ```
     /// use einmal_app::{Context, Failure, Form};

@@ -110,8 +110,9 @@ fn mask_credentials(credentials: &str) -> String {
 fn without_path_tokens(word: &str) -> String {
     let mut parts = word.split_inclusive("://");
     let mut masked = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let is_http = ["http://", "https://"].iter().any(|scheme| masked.ends_with(scheme));
+    // The mask can replace the scheme at the end of a part.
+    for (previous, part) in word.split_inclusive("://").zip(parts) {
+        let is_http = ["http://", "https://"].iter().any(|scheme| previous.ends_with(scheme));
         let address = query_at_start(part.split(['?', '#']).next().unwrap_or_default());
         match address.split_once('/').filter(|_| is_http) {
             Some((host, path)) => masked.push_str(&format!("{host}/{}", mask_path(path))),
@@ -179,6 +180,10 @@ mod tests {
             (
                 "url (https://hooks.a.test/services/T01/B02/hushhushhushhushhush7): 500",
                 "url (https://hooks.a.test/services/T01/B02/*): 500",
+            ),
+            (
+                "http://a.test/hushhushhushhushhush7/,http://b.test/hushhushhushhushhush8",
+                "http://a.test/*/,http://b.test/*",
             ),
             ("http://a.test/bot123456:hush-hush-hush/send?to=ada", "http://a.test/*/send?to=*"),
             (

@@ -11,9 +11,10 @@ use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::message::identify::Identify;
 use crate::operator::{Actor, Operator};
-use crate::outcome::EXPIRED;
+use crate::outcome::{EXPIRED, FailReason};
 use crate::queue_format::{DecodedEntry, StoredDeadLetter, history, split};
 use crate::store::queue::{History, ListKind, Listed, MAX_BYTES};
+use crate::store::system_tables::find;
 
 /// How many dead letters a trim removes in one call. They are read with their payloads.
 const TRIM_PAGE: usize = 64;
@@ -161,9 +162,11 @@ impl Jobs {
         let store = &self.shared.store;
         let queue = &self.shared.queue;
         let counts = store.call(store.queue_store()?.look()).await?;
-        let total = counts.iter().find(|counts| counts.queue == *queue).map_or(0, |own| own.dead_letters());
-        let surplus = total.saturating_sub(keep);
-        let mut removed = self.discard_expired(surplus).await?;
+        let Some(own) = find(&counts, queue) else { return Ok(0) };
+        let surplus = own.dead_letters().saturating_sub(keep);
+        // An expired message is parked. Without any, the queue need not be read.
+        let parked = own.dead.get(FailReason::Parked(String::new()).code()).copied().unwrap_or(0);
+        let mut removed = self.discard_expired(surplus.min(parked)).await?;
         while removed < surplus {
             let limit = usize::try_from(surplus - removed).unwrap_or(TRIM_PAGE).min(TRIM_PAGE);
             let oldest = self.dead_letters(limit).await?;

@@ -34,22 +34,23 @@ async fn read(store: &TimedStore, scope: &str, source: &str) -> Result<Vec<(u64,
 }
 
 impl Deployment {
-    /// Records that the scope has received a message of `source` that was published `at` this time.
+    /// Records that the scope has received a message of `source` that was published `at` this time. Returns `false` if
+    /// its messages get no records, so that a replay must not reach this one either.
     ///
     /// # Errors
     /// When the store is unavailable.
-    pub async fn record_received(&self, source: &str, at: Timestamp) -> Result<(), StoreError> {
-        let Some((store, scope)) = self.enforced_records().zip(self.scope()) else { return Ok(()) };
+    pub async fn record_received(&self, source: &str, at: Timestamp) -> Result<bool, StoreError> {
+        let Some((store, scope)) = self.recorded_scope() else { return Ok(false) };
         let rows = read(&store, &scope, source).await?;
         if rows.iter().any(|(_, earlier)| *earlier <= at) {
-            return Ok(());
+            return Ok(true);
         }
         let first = FirstMessage { scope, source: source.to_owned(), published_at: at.as_micros() };
         let replace = async {
             FIRST_MESSAGES.append(&store, &first).await?;
             FIRST_MESSAGES.remove(&store, &Vec::from_iter(rows.iter().map(|(number, _)| *number))).await
         };
-        unless_refused(replace.await)
+        unless_refused(replace.await).map(|()| true)
     }
 
     /// Returns the time at which a replay of `source` starts, at most `wanted` before `now`. Returns `None` if
@@ -63,7 +64,7 @@ impl Deployment {
         now: Timestamp,
         wanted: Duration,
     ) -> Result<Option<Timestamp>, StoreError> {
-        let Some((store, scope)) = self.enforced_records().zip(self.scope()) else { return Ok(None) };
+        let Some((store, scope)) = self.recorded_scope() else { return Ok(None) };
         let start = Timestamp::MIN.after(now.since(Timestamp::MIN.after(wanted)));
         if let Some(first) = read(&store, &scope, source).await?.into_iter().map(|(_, at)| at).min() {
             return Ok(Some(start.max(first)));

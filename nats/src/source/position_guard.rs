@@ -102,10 +102,11 @@ impl Source {
             let state = self.state();
             state.earliest_received.filter(|at| Some(*at) != state.earliest_recorded)
         };
-        if let Some(at) = unrecorded
-            && self.deployment.record_received(&self.config.stream, at).await.is_ok()
-        {
-            self.state().earliest_recorded = Some(at);
+        let Some(at) = unrecorded else { return };
+        match self.deployment.record_received(&self.config.stream, at).await {
+            Ok(true) => self.state().earliest_recorded = Some(at),
+            Ok(false) => self.state().earliest_received = None,
+            Err(error) => tracing::debug!(%error, "the time of the first message could not be stored"),
         }
     }
 

@@ -196,8 +196,10 @@ impl Deployment {
         self.worker.upgrade().filter(|shared| keeps_records(&*shared.flow.client.store.inner()))
     }
 
-    pub(in crate::worker) fn scope(&self) -> Option<String> {
-        self.worker.upgrade().map(|shared| shared.flow.identifier.scope.as_str().to_owned())
+    /// Returns the store and the scope, if the store outlasts this process and gets the worker's outcomes.
+    pub(in crate::worker) fn recorded_scope(&self) -> Option<(TimedStore, String)> {
+        let shared = self.recording_worker().filter(|shared| shared.flow.mode.get().uses_store())?;
+        Some((store_of(&shared), shared.flow.identifier.scope.as_str().to_owned()))
     }
 
     /// Returns the store, if it outlasts this process and recognizes duplicates.
