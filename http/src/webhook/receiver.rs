@@ -134,7 +134,7 @@ impl ReceiverState {
 /// Whether the handler runs while the sender waits, or later in a worker.
 enum ReceiverMode {
     Wait(Box<ProcessEvent>),
-    Accept(Admission),
+    Accept(Box<Admission>),
 }
 
 /// Claims an event, runs the handler and stores the outcome. The error is the user's response to a rejection.

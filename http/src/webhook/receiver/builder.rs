@@ -514,7 +514,7 @@ impl WebhookReceiverBuilder {
         let worker = build_worker(worker, store, handler)?.preparing(with_json_from_form);
         let identify = super::redrive::identify(&self.provider, self.tenants.as_ref(), &self.clock);
         einmal::__private::identify_dead_letters(&worker, identify);
-        let admission = Admission {
+        let admission = Box::new(Admission {
             decoder: JobDecoder::new(&worker),
             jobs,
             scope: scope.clone(),
@@ -524,7 +524,7 @@ impl WebhookReceiverBuilder {
             holds_keys: einmal::__private::holds_keys(&worker),
             duplicates: einmal::__private::duplicate_counter(&worker),
             dead_letters,
-        };
+        });
         Ok((self.receiver(&scope, ReceiverMode::Accept(admission), worker.unusable_messages()), worker))
     }
 

@@ -58,7 +58,7 @@ async fn three_replicas_survive_failovers_to_a_lagging_standby() {
     site.assert_booked(0..sent);
     let logs = replicas.map(Replica::stop).concat();
     site.assert_booked(0..sent);
-    assert!(runs(&logs).len() >= (sent + lost) as usize, "the failovers have lost nothing");
+    assert!(runs(&logs).len() >= usize::try_from(sent + lost).unwrap(), "the failovers have lost nothing");
     assert!(!logs.contains("seems to have been rewound"));
 }
 

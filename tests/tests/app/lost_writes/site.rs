@@ -106,9 +106,10 @@ impl Site {
     pub(super) fn until_committed(&self) {
         // A new client knows the partitions that were just added.
         let client = self.group_client();
-        let end =
-            |partition| client.fetch_watermarks(&self.topic.name, partition, TIMEOUT).unwrap().1 as usize;
-        let ends = Vec::from_iter((0..).take(self.topic.partitions).map(end));
+        let end = |partition| {
+            client.fetch_watermarks(&self.topic.name, partition, TIMEOUT).unwrap().1.try_into().unwrap()
+        };
+        let ends = Vec::<usize>::from_iter((0..).take(self.topic.partitions).map(end));
         until("the commits", || self.topic.committed().unwrap() == ends);
     }
 
@@ -159,7 +160,7 @@ impl Site {
     #[track_caller]
     pub(super) fn assert_booked(&self, numbers: impl IntoIterator<Item = i32>) {
         let expected = Vec::from_iter(numbers);
-        until("the payments", || self.server.count("ledger") as usize >= expected.len());
+        until("the payments", || self.server.count("ledger") >= i32::try_from(expected.len()).unwrap());
         let rows = self.server.query("SELECT account, amount FROM ledger ORDER BY account, number");
         assert!(rows.is_sorted(), "out of order: {:?}", rows.windows(2).find(|pair| pair[0] > pair[1]));
         let mut booked = Vec::from_iter(rows.iter().map(|row| row[1]));
