@@ -170,7 +170,8 @@ fn explain_ordering_key(context: &RequestContext) -> Markup {
                 "If this is an ordering key, nothing was found that holds it. "
                 a href=(dead_letters) { "Search the dead letters for this key" }
             } @else {
-                "Ordering keys were not searched, because that needs the permission to view payloads."
+                "Ordering keys were not searched, because that needs the permission to view payloads. "
+                code { "einmal serve --show-payloads" } " gives it."
             }
         }
     }

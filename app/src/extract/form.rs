@@ -66,7 +66,7 @@ impl<T: DeserializeOwned> Form<T> {
         let Some(encoding) = known else {
             // The label is not shown, because it may come from the message.
             return Err(Failure::reject(
-                "`Form::decode` needs an ASCII-compatible encoding, such as `windows-1252`",
+                "`Form::decode` needs the name of a known, ASCII-compatible encoding, such as `windows-1252`",
             ));
         };
         let decode = |bytes: &[u8]| {

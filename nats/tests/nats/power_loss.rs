@@ -47,11 +47,13 @@ impl Incident {
     }
 
     /// The same, but another system has handled the first `earlier` messages.
-    async fn after_takeover(retention: &str, earlier: u64) -> Option<Self> {
+    async fn after_takeover(retention: &str, earlier: u8) -> Option<Self> {
         let nats = Nats::start("").await?;
         nats.replace_stream(json!({ "retention": retention })).await;
         let mut settings = json!({ "max_ack_pending": 777 });
         if earlier > 0 {
+            // The server moves a start that is past the end back to it.
+            nats.send_numbered(0..earlier.into()).await;
             merge(
                 &mut settings,
                 &json!({ "deliver_policy": "by_start_sequence", "opt_start_seq": earlier + 1 }),
@@ -64,7 +66,7 @@ impl Incident {
         let store = SledStore::open(SledConfig::new(folder.path()).unwrap()).await.unwrap();
         let mut this = Self { nats, store, _folder: folder, runs: Runs::default(), time: Value::Null };
 
-        this.nats.send_numbered(0..60).await;
+        this.nats.send_numbered(earlier.into()..60).await;
         this.time = this.nats.api("STREAM.INFO.orders", Value::Null).await["state"]["last_ts"].take();
         this.handle_and_stop_server(60).await;
         copy_files(&files, synced.path());

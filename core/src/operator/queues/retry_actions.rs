@@ -42,10 +42,7 @@ impl RetryAction {
             Self::RetryNow => {
                 "Each message skips the rest of its delay. If it fails again, its retries continue."
             }
-            Self::DeadLetter => {
-                "A worker turns each message into a dead letter, which you can redrive. It holds its key only if \
-                 it did so before a redrive."
-            }
+            Self::DeadLetter => "A worker turns each message into a dead letter, which you can redrive.",
         }
     }
 }
