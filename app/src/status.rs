@@ -24,7 +24,7 @@ const MAX_WAIT: Duration = Duration::from_hours(24);
 /// | 400, 422, 413 without `Retry-After` | [`reject`](Failure::reject) | The message is at fault. |
 /// | 403, 413 or 429 with `Retry-After` | [`snooze`](Failure::snooze) for that time, from a second to a day | The call was throttled. |
 /// | 401, any other 429 | [`unavailable`](Failure::unavailable) | The call had no effect, and the message is not at fault. |
-/// | 503 | The same, but a [step](crate::Steps::run) stays in doubt | A proxy also sends it after the effect. |
+/// | 503 | The same, but a [step](einmal::Steps::run) stays in doubt | A proxy also sends it after the effect. |
 /// | any other, including 500, 502 and 504 | [`retry`](Failure::retry) | The call may have had its effect. |
 ///
 /// The `Retry-After` of a 503 is not used, because a snooze would hide the outage from the health and the alerts.
