@@ -46,7 +46,10 @@ impl Destination for Holder {
 async fn hold_key(fixture: &Fixture, holder: Holder) -> (QueueEntry, Vec<QueueEntry>) {
     let producer = Producer::new(fixture.store.clone(), ["out"]).unwrap();
     for id in ["first", "second", "third"] {
-        producer.send(id, Message::to("out").in_order_of("order-7").payload(id)).await.unwrap();
+        producer
+            .send(id, Message::to("out").key("order-7").in_order_of("order-7").payload(id))
+            .await
+            .unwrap();
     }
     let relay = Relay::builder(fixture.store.clone()).destination("out", holder).build().unwrap();
     tokio::spawn(async move { relay.run(Default::default()).await });
@@ -119,7 +122,9 @@ async fn search_for_an_ordering_key_leads_to_its_holder_which_lists_what_it_hold
         if matches!(holder, Holder::DeadLetter) {
             open(&router, "/letter?scope=out").await.assert_shows(&expected);
         }
-        open(&router, "/search?id=order-8").await.assert_shows(&["nothing was found that holds it"]);
+        for other in ["/search?id=order-8", "/search?id=ORDER-7"] {
+            open(&router, other).await.assert_shows(&["nothing was found that holds it"]);
+        }
 
         let page = send(&router, as_reader(get("/search?id=order-7")), "").await;
         page.assert_shows(&["Ordering keys were not searched"]);

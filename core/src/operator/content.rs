@@ -33,6 +33,8 @@ pub struct ContentFilter {
     record_key: Option<Needle>,
     /// The hash of that key. An ordering key from a field or a format is stored only in this form.
     key_hash: Option<String>,
+    /// That key as it was given, if its case must always match.
+    exact_key: Option<String>,
     payload: Option<Needle>,
 }
 
@@ -52,6 +54,11 @@ impl ContentFilter {
         Self { record_key: Some(Needle::new(key)), key_hash: Some(short_hash(key.trim().as_bytes())), ..self }
     }
 
+    /// Like [`record_key`](Self::record_key), but with its case, as workers compare ordering keys.
+    pub(super) fn exact_key(self, key: &str) -> Self {
+        Self { exact_key: Some(key.trim().to_owned()), ..self.record_key(key) }
+    }
+
     /// Requires this text in the payload. It is also found in UTF-16, Latin-1 and Base64, and with the escapes of JSON,
     /// URLs and XML. An empty text matches nothing.
     pub fn payload_contains(self, text: &str) -> Self {
@@ -61,9 +68,17 @@ impl ContentFilter {
     /// `order_hash` is the [`outbox_order_hash`] of an outbox message.
     fn matches_key(&self, delivery: &Delivery, order_hash: Option<&str>) -> bool {
         let (Some(wanted), Some(hash)) = (&self.record_key, &self.key_hash) else { return true };
-        delivery.key().is_some_and(|key| wanted.is_key(key))
+        delivery.key().is_some_and(|key| wanted.is_key(key) && !self.has_other_case(key))
             || delivery.header(ORDERING_KEY_HEADER).flatten().any(|value| value == hash.as_bytes())
             || order_hash == Some(hash.as_str())
+    }
+
+    fn has_other_case(&self, key: &[u8]) -> bool {
+        let Some(exact) = &self.exact_key else { return false };
+        let text = String::from_utf8_lossy(key);
+        // The key may be stored as a JSON string.
+        let text = text.trim().trim_matches('"');
+        text != exact && text.to_lowercase() == exact.to_lowercase()
     }
 
     fn matches(&self, dead_letter: &DeadLetterInfo) -> bool {

@@ -44,7 +44,7 @@ pub async fn find_held_keys(
     if !operator.has_queue() {
         return Ok(found);
     }
-    let matching = operator.matching(ContentFilter::default().record_key(ordering_key));
+    let matching = operator.matching(ContentFilter::default().exact_key(ordering_key));
     for queue in operator.queues_with_entries().await? {
         // Only a queue of jobs has the entries of several scopes.
         if is_consumer_queue(&queue) && scope.is_some_and(|scope| !is_queue_of(queue.as_str(), scope)) {
