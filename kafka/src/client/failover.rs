@@ -92,7 +92,7 @@ impl ConsumerState {
                 topic,
                 partition,
                 from,
-                "{tp} is read again, in case that a failover has lost transactions"
+                "{tp} is read again, in case a failover has lost transactions"
             );
         }
         self.ledger.reread(tp, from, *committed);
