@@ -245,15 +245,13 @@ pub mod __private {
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{Overrides, build_worker, log_settings, orders_by_field, orders_by_key};
+    pub use crate::worker::deployment::new_scope::{LogSource, LogStart};
+    pub use crate::worker::deployment::volume::{check_volume, volatile_directory};
+    pub use crate::worker::deployment::{Deployment, gaps::Gap, start_check::check_webhook};
     pub use crate::worker::follow::{EndSampler, Followed, Following, ReaderSamples, SourceEnd};
-    pub use crate::worker::gaps::Gap;
     pub use crate::worker::input::backups::{BackupId, Backups};
     pub use crate::worker::reader_lease::{Reader, ReaderLease};
-    pub use crate::worker::reports::deployment::Deployment;
     pub use crate::worker::reports::summary::DuplicateCounter;
-    pub use crate::worker::start_check::{
-        LogSource, LogStart, check_volume, check_webhook, volatile_directory,
-    };
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
 
     pub mod address {

@@ -10,13 +10,12 @@
 // 4. If it can't finish yet, `wait` delays it, and stage 3 is repeated. With durable retries, `stored` moves it
 //    into the store instead, and later returns it to stage 2. Jobs come from there too.
 //
-// `builder`, `start_check` and `lifecycle` start and stop the worker, `reports` has its health, and `operator_agent` is its side of
-// the operator tools.
+// `builder` and `lifecycle` start and stop the worker, and `deployment` checks that it may start. `reports` has its
+// health, and `operator_agent` is its side of the operator tools.
 pub(crate) mod builder;
 mod config;
-mod first_messages;
+pub(crate) mod deployment;
 pub(crate) mod follow;
-pub(crate) mod gaps;
 pub(crate) mod input;
 mod intake;
 mod lifecycle;
@@ -26,7 +25,6 @@ pub mod pull;
 pub(crate) mod quota;
 pub(crate) mod reader_lease;
 pub(crate) mod reports;
-pub(crate) mod start_check;
 pub(crate) mod stored;
 mod wait;
 
@@ -40,6 +38,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
+use self::deployment::start_check::{self, StartCheck};
 use self::input::decode;
 use self::input::erased::{AnySource, ErasedIncoming};
 use self::lifecycle::cutover;
@@ -66,7 +65,6 @@ use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
 use reports::blocked_partitions::BlockedPartitions;
 use reports::summary::{Counters, DuplicateCounter};
-use start_check::StartCheck;
 use tokio::sync::mpsc::{Receiver, Sender};
 
 pub use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};

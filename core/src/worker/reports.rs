@@ -3,7 +3,6 @@
 pub(super) mod blocked_partitions;
 mod broken_pool;
 pub(super) mod control_report;
-pub(crate) mod deployment;
 pub(super) mod flood;
 mod full_pool;
 pub(super) mod housekeeping;

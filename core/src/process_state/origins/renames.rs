@@ -1,5 +1,5 @@
 //! Warns of a new scope on an origin that another scope has consumed, because a resent message runs again in it. A
-//! consumer of a RabbitMQ queue, or one that would replay its whole log, is refused instead, by `worker/start_check`.
+//! consumer of a RabbitMQ queue, or one that would replay its whole log, is refused instead, by `worker/deployment`.
 
 use std::collections::BTreeSet;
 use std::fmt;

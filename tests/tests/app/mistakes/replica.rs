@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 const VARIABLE: &str = "REPLICA_SETUP";
 /// The lines of these modules show that a check has run, even if it has found nothing.
 const FILTER: &str =
-    "info,lapin=off,async_nats=off,einmal::worker::reports::deployment=trace,einmal::process_state=debug";
+    "info,lapin=off,async_nats=off,einmal::worker::deployment=trace,einmal::process_state=debug";
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) enum Broker {

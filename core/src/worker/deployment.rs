@@ -1,13 +1,20 @@
-//! Compares what an adapter sees at its broker with the worker's store, to detect a deleted queue, lost offsets, and
-//! replicas that don't share their store. It also connects the adapter to the checks that can stop the worker.
+//! The checks of a deployment, whose hazards ARCHITECTURE.md lists. This file has [`Deployment`], the handle through
+//! which an adapter reports what it sees at its broker, and learns whether its consumer may read.
 
 mod data_loss;
+mod first_messages;
+pub(crate) mod gaps;
+pub(crate) mod new_scope;
+pub(crate) mod start_check;
+pub(crate) mod volume;
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::new_scope::LogSource;
+use self::start_check::{Stage, check_queue, keeps_records};
 use crate::error::StoreError;
 use crate::health::IssueKind;
 use crate::message::origin::Origin;
@@ -15,7 +22,6 @@ use crate::process_state::origins::StoredFeeds;
 use crate::store::positions::LogPosition;
 use crate::store::system_tables::Table;
 use crate::store::timed::TimedStore;
-use crate::worker::start_check::{LogSource, Stage, check_queue, keeps_records};
 use crate::worker::{Shared, Worker};
 
 /// How long an old and a new replica can both count as consumers, including the session timeout of a killed replica.
@@ -23,17 +29,17 @@ const ROLLOUT: Duration = Duration::from_secs(120);
 /// How long a check may delay a consumer's start.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(in crate::worker) const OFFSETS: Table<TopicWithOffsets> = Table::new("offsets");
+const OFFSETS: Table<TopicWithOffsets> = Table::new("offsets");
 /// Beyond this many rows, the oldest are removed, and a loss of their offsets is not reported.
 const MAX_OFFSET_ROWS: u64 = 4096;
 
 /// A topic for which a group has had a committed offset. It is stored as JSON, so its field names must not change.
 #[derive(Serialize, Deserialize)]
-pub(in crate::worker) struct TopicWithOffsets {
-    pub(in crate::worker) scope: String,
+struct TopicWithOffsets {
+    scope: String,
     group: String,
-    pub(in crate::worker) cluster: Option<String>,
-    pub(in crate::worker) topic: String,
+    cluster: Option<String>,
+    topic: String,
 }
 
 /// The rows of [`OFFSETS`] that belong to one consumer group.
@@ -197,13 +203,13 @@ impl Deployment {
     }
 
     /// Returns the store and the scope, if the store outlasts this process and gets the worker's outcomes.
-    pub(in crate::worker) fn recorded_scope(&self) -> Option<(TimedStore, String)> {
+    fn recorded_scope(&self) -> Option<(TimedStore, String)> {
         let shared = self.recording_worker().filter(|shared| shared.flow.mode.get().uses_store())?;
         Some((store_of(&shared), shared.flow.identifier.scope.as_str().to_owned()))
     }
 
     /// Returns the store, if it outlasts this process and recognizes duplicates.
-    pub(in crate::worker) fn enforced_records(&self) -> Option<TimedStore> {
+    fn enforced_records(&self) -> Option<TimedStore> {
         self.recording_worker()
             .filter(|shared| shared.flow.mode.get().is_enforced())
             .map(|shared| store_of(&shared))

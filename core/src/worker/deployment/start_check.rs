@@ -7,16 +7,12 @@
 //! Invariant: No correct deployment is stopped.
 //! Tested by `first_start_with_three_replicas`.
 
-mod new_scope;
-mod volume;
-
 use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::reports::housekeeping::run_housekeeping;
-use super::{Shared, Summary, Worker, WorkerError};
+use super::new_scope::{self, LogSource};
 use crate::check::hazard::HazardKind;
 use crate::clock::Clock;
 use crate::flow::Flow;
@@ -30,13 +26,12 @@ use crate::process_state::origins::id_rules;
 use crate::store::system_tables::is_consumer_queue;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 use crate::store::{DedupStore, LocalState, positions};
-pub(super) use new_scope::first_start_age;
-pub use new_scope::{LogSource, LogStart};
-pub use volume::{check_volume, volatile_directory};
+use crate::worker::reports::housekeeping::run_housekeeping;
+use crate::worker::{Shared, Summary, Worker, WorkerError};
 
 /// How far the checks of a worker have come.
 #[derive(Clone, Debug, Default)]
-pub(super) enum Stage {
+pub(in crate::worker) enum Stage {
     Store,
     AwaitsSurvey,
     Surveyed(Arc<[LogSource]>),
@@ -44,7 +39,7 @@ pub(super) enum Stage {
     Passed,
 }
 
-pub(super) type StartCheck = watch::Sender<Stage>;
+pub(in crate::worker) type StartCheck = watch::Sender<Stage>;
 
 /// Returns whether a later run could read what this one records.
 pub(super) fn keeps_records(store: &dyn DedupStore) -> bool {
@@ -53,7 +48,7 @@ pub(super) fn keeps_records(store: &dyn DedupStore) -> bool {
 
 impl Worker {
     /// Enables the checks. Jobs have no source to check, and an MQTT consumer, whose messages are jobs, must never stop.
-    pub(super) fn with_start_check(self) -> Self {
+    pub(in crate::worker) fn with_start_check(self) -> Self {
         let Shared { flow, health, start_check, .. } = &*self.shared;
         if is_consumer_queue(&flow.queue)
             && keeps_records(&*flow.client.store.inner())
@@ -89,7 +84,7 @@ impl Worker {
 }
 
 /// Waits for the adapter's survey if one is needed, and judges it. It never returns if the worker must stop.
-pub(super) async fn check_survey(shared: &Shared) {
+pub(in crate::worker) async fn check_survey(shared: &Shared) {
     let mut stages = shared.start_check.subscribe();
     let stage =
         stages.wait_for(|stage| !matches!(stage, Stage::AwaitsSurvey)).await.map(|stage| stage.clone());
@@ -126,7 +121,7 @@ async fn advance<F: Future<Output = Result<Stage, CheckError>>>(shared: &Shared,
     }
 }
 
-fn store_of(flow: &Flow) -> TimedStore {
+pub(super) fn store_of(flow: &Flow) -> TimedStore {
     TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), ADMIN_TIMEOUT)
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Stage, store_of};
+use super::start_check::{Stage, store_of};
+use super::{OFFSETS, TopicWithOffsets};
 use crate::check::hazard::{Hazard, HazardKind};
 use crate::error::StoreError;
 use crate::flow::Flow;
@@ -18,7 +19,6 @@ use crate::store::positions::{self, LogPosition};
 use crate::store::system_tables::{Row, Table};
 use crate::store::timed::TimedStore;
 use crate::worker::lifecycle::cutover::read_cutovers;
-use crate::worker::reports::deployment::{OFFSETS, TopicWithOffsets};
 
 const CONSUMERS: Table<FirstStart> = Table::new("consumers");
 /// A scope that began this recently, and is running, belongs to the same first deployment.
@@ -128,10 +128,7 @@ fn age_in(first_starts: &[Row<FirstStart>], scope: &str) -> Option<Duration> {
 }
 
 /// Returns the time since the first start of `scope`, if that is recorded.
-pub(in crate::worker) async fn first_start_age(
-    store: &TimedStore,
-    scope: &str,
-) -> Result<Option<Duration>, StoreError> {
+pub(super) async fn first_start_age(store: &TimedStore, scope: &str) -> Result<Option<Duration>, StoreError> {
     Ok(age_in(&CONSUMERS.read(store).await?, scope))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::reports::deployment::Deployment;
+use super::Deployment;
 use crate::error::StoreError;
 use crate::store::system_tables::Table;
 

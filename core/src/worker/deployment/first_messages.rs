@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::Deployment;
 use super::gaps::unless_refused;
-use super::reports::deployment::Deployment;
-use super::start_check::first_start_age;
+use super::new_scope::first_start_age;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::store::system_tables::Table;
