@@ -58,7 +58,6 @@ mod ramp;
 mod read_ahead;
 mod slots;
 mod summary;
-mod targets;
 mod watchdog;
 
 use std::convert::Infallible;
@@ -81,11 +80,12 @@ use crate::operator::Operator;
 use crate::operator::queues::deliveries::DeliveryStatus;
 use crate::policy::Policy;
 use crate::process_state::TrackedStore;
-use crate::process_state::hazards::confirm;
+use crate::process_state::hazards::{CheckError, confirm, until_checked};
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{QueueName, QueueStore, ShardAssignment};
-use crate::store::timed::TimedStore;
+use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 use crate::store::{DedupStore, LocalState};
+use crate::worker::deployment::targets::check_target;
 use age_limit::AgeLimit;
 pub use destination::{DeliveryPolicy, Destination, ErrorClass, Outgoing, Undelivered};
 use held_keys::HeldKeys;
@@ -372,6 +372,28 @@ impl Relay {
     #[must_use]
     pub fn summary(&self) -> Vec<Summary> {
         self.targets.iter().map(|target| target.counters.summary()).collect()
+    }
+
+    /// For `einmal-app`: makes the check with which [`run`](Self::run) begins, before any handler can send a message.
+    ///
+    /// # Errors
+    /// When another service uses a destination's name for another target, or the store has failed permanently.
+    #[doc(hidden)]
+    pub async fn check_targets(&self) -> Result<(), RelayError> {
+        let RelayContext { store, local, clock, health, .. } = &*self.context;
+        let store = TimedStore::new(Arc::clone(store), Arc::clone(clock), ADMIN_TIMEOUT);
+        for target in &self.targets {
+            let issue = health.queue_issue(QueueIssueKind::Relay, &target.queue);
+            let Some(name) = target.destination.__private_target() else { continue };
+            let check = || Box::pin(check_target(&store, local, &target.queue, &name));
+            let result = until_checked(&**clock, check, |reason| issue.fail_readiness(reason)).await;
+            issue.clear();
+            result.map_err(|error| match error {
+                CheckError::Hazard(reason) => RelayError::Hazard(reason),
+                CheckError::Store(error) => RelayError::Store(error),
+            })?;
+        }
+        Ok(())
     }
 
     /// Delivers messages until `shutdown` is cancelled. It then waits for the deliveries in flight, for at most their

@@ -4,8 +4,10 @@
 mod data_loss;
 mod first_messages;
 pub(crate) mod gaps;
+mod id_rule;
 pub(crate) mod new_scope;
 pub(crate) mod start_check;
+pub(crate) mod targets;
 pub(crate) mod volume;
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};

@@ -5,32 +5,26 @@
 //!
 //! The rules have a table of their own, because workers delete the rows of feeds that they read as equal.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
-use super::Registry;
 use super::feed::Feed;
-use super::table::read_live;
-use crate::check::hazard::{Hazard, HazardKind};
+use super::{Registry, StoredFeeds};
 use crate::check::{Finding, log_finding};
 use crate::error::StoreError;
 use crate::message::identify::IdRule;
-use crate::process_state::LocalState;
-use crate::process_state::hazards::{CheckError, check_confirmed};
 use crate::store::system_tables::Table;
 use crate::store::timed::TimedStore;
 
-const ID_RULES: Table<UsedRule> = Table::new("id-rules");
+pub(crate) const ID_RULES: Table<UsedRule> = Table::new("id-rules");
 
 /// The rule that a scope uses for one source. It is stored as JSON, so its field names must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct UsedRule {
-    scope: String,
-    source: String,
+pub(crate) struct UsedRule {
+    pub(crate) scope: String,
+    pub(crate) source: String,
     /// Distinguishes a topic from a queue of the same name.
-    is_log: bool,
-    rule: IdRule,
+    pub(crate) is_log: bool,
+    pub(crate) rule: IdRule,
 }
 
 impl UsedRule {
@@ -42,11 +36,7 @@ impl UsedRule {
         (&self.scope, &self.source, self.is_log)
     }
 
-    fn has_feed(&self, feeds: &[Feed]) -> bool {
-        feeds.iter().any(|feed| feed.scope == self.scope && feed.source == self.source)
-    }
-
-    /// Stores this rule, and warns if it is a change that no [`check`] has stopped. The feed must have been written.
+    /// Stores this rule, and warns if it is a change that no start check has stopped. The feed must have been written.
     pub(super) async fn record(&self, store: &TimedStore, registry: &Registry) -> Result<(), StoreError> {
         let rows = ID_RULES.read(store).await?;
         let known = rows.iter().filter_map(|row| row.value.as_ref());
@@ -62,46 +52,19 @@ impl UsedRule {
             log_finding!(Finding::warning("message IDs", found, fix), source = self.source);
         }
         ID_RULES.append(store, self).await?;
-        let feeds = read_live(store).await?;
-        let obsolete =
-            rows.iter().filter(|row| row.value.as_ref().is_some_and(|used| !used.has_feed(&feeds)));
+        let feeds = StoredFeeds::read(store).await?;
+        let is_obsolete = |used: &Self| !feeds.has_feed(&used.scope, &used.source);
+        let obsolete = rows.iter().filter(|row| row.value.as_ref().is_some_and(is_obsolete));
         ID_RULES.remove(store, &Vec::from_iter(obsolete.map(|row| row.number))).await
     }
 }
 
 /// Returns `None` if `current` gives the same IDs as any of the `known` rules.
-fn describe_change(known: &[&UsedRule], current: &IdRule) -> Option<String> {
+pub(crate) fn describe_change(known: &[&UsedRule], current: &IdRule) -> Option<String> {
     let is_change = known.iter().all(|used| current.changes_ids_of(&used.rule));
     let UsedRule { scope, rule, .. } = known.last().filter(|_| is_change)?;
     Some(format!(
         "the scope {scope:?} took its message IDs from {rule}, and now takes them from {current}. Unless both give the \
          same ID, a message that was handled before runs again if it is redelivered or resent"
     ))
-}
-
-/// Checks the rule of a starting consumer or webhook, and stores it if it is a confirmed change.
-pub(crate) async fn check(
-    store: &TimedStore,
-    local: &LocalState,
-    scope: &str,
-    current: &IdRule,
-    is_source: impl Fn(&str) -> bool,
-) -> Result<(), CheckError> {
-    let rows = ID_RULES.read(store).await?.into_iter().filter_map(|row| row.value);
-    let mut known: Vec<_> = rows.filter(|used| used.scope == scope && is_source(&used.source)).collect();
-    if known.iter().all(|used| used.rule == *current) {
-        return Ok(());
-    }
-    let feeds = read_live(store).await?;
-    known.retain(|used| used.has_feed(&feeds));
-    let Some(found) = describe_change(&Vec::from_iter(&known), current) else { return Ok(()) };
-    let repair = "Restore the previous ID setting, unless no earlier message can arrive again".to_owned();
-    let hazard = Hazard { kind: HazardKind::IdRule, name: scope.to_owned(), found, repair };
-    check_confirmed(local, &hazard, store.clock.wall()).map_err(CheckError::Hazard)?;
-    let sources: BTreeSet<_> = known.into_iter().map(|used| (used.source, used.is_log)).collect();
-    for (source, is_log) in sources {
-        let confirmed = UsedRule { scope: scope.to_owned(), source, is_log, rule: current.clone() };
-        ID_RULES.append(store, &confirmed).await?;
-    }
-    Ok(())
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::id_rule;
 use super::new_scope::{self, LogSource};
 use crate::check::hazard::HazardKind;
 use crate::clock::Clock;
@@ -22,7 +23,6 @@ use crate::message::id::Scope;
 use crate::message::identify::{IdRule, Identify};
 use crate::message::origin::Origin;
 use crate::process_state::hazards::{CheckError, until_checked};
-use crate::process_state::origins::id_rules;
 use crate::store::system_tables::is_consumer_queue;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
 use crate::store::{DedupStore, LocalState, positions};
@@ -130,7 +130,7 @@ async fn check_store(flow: &Flow) -> Result<Stage, CheckError> {
     let local = flow.client.store.local();
     let scope = flow.identifier.scope.as_str();
     if let Some(rule) = flow.origins.id_rule.get().filter(|_| flow.origins.knows_own_feeds()) {
-        id_rules::check(&store, local, scope, rule, |source| flow.origins.may_read_source(source)).await?;
+        id_rule::check(&store, local, scope, rule, |source| flow.origins.may_read_source(source)).await?;
     }
     if !flow.log.as_ref().is_some_and(|log| log.is_surveyed()) {
         return Ok(Stage::Passed);
@@ -157,7 +157,7 @@ pub async fn check_webhook(
     }
     let store = TimedStore::new(store, Arc::clone(&clock), ADMIN_TIMEOUT);
     let rule = IdRule::new(&identify);
-    let check = || id_rules::check(&store, &local, scope.as_str(), &rule, |source| source == scope.as_str());
+    let check = || id_rule::check(&store, &local, scope.as_str(), &rule, |source| source == scope.as_str());
     Ok(until_checked(&*clock, check, drop).await?)
 }
 

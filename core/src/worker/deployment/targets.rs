@@ -8,21 +8,19 @@
 //! Tested by `second_service_with_another_target_is_refused_until_it_is_confirmed`.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::{Relay, RelayContext, RelayError, Target};
 use crate::check::hazard::{Hazard, HazardKind};
 use crate::error::StoreError;
-use crate::health::QueueIssueKind;
-use crate::process_state::hazards::{CheckError, check_confirmed, until_checked};
+use crate::process_state::LocalState;
+use crate::process_state::hazards::{CheckError, check_confirmed};
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::QueueName;
 use crate::store::system_tables::{Row, Table};
-use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
+use crate::store::timed::TimedStore;
 
 const TARGETS: Table<UsedTarget> = Table::new("targets");
 const MAX_ROWS: u64 = 4096;
@@ -50,67 +48,47 @@ impl UsedTarget {
     }
 }
 
-impl Relay {
-    /// For `einmal-app`: makes the check with which [`run`](Self::run) begins, before any handler can send a message.
-    ///
-    /// # Errors
-    /// When another service uses a destination's name for another target, or the store has failed permanently.
-    #[doc(hidden)]
-    pub async fn check_targets(&self) -> Result<(), RelayError> {
-        let context = &*self.context;
-        for target in &self.targets {
-            let issue = context.health.queue_issue(QueueIssueKind::Relay, &target.queue);
-            let Some(name) = target.destination.__private_target() else { continue };
-            let report = |reason| issue.fail_readiness(reason);
-            let result =
-                until_checked(&*context.clock, || Box::pin(check(context, target, &name)), report).await;
-            issue.clear();
-            result.map_err(|error| match error {
-                CheckError::Hazard(reason) => RelayError::Hazard(reason),
-                CheckError::Store(error) => RelayError::Store(error),
-            })?;
-        }
-        Ok(())
-    }
-}
-
-async fn check(context: &RelayContext, target: &Target, name: &str) -> Result<(), CheckError> {
+pub(crate) async fn check_target(
+    store: &TimedStore,
+    local: &LocalState,
+    queue: &QueueName,
+    name: &str,
+) -> Result<(), CheckError> {
     // Only the relays of a shared store can belong to different programs.
-    if !context.store.capabilities().shared {
+    if !store.capabilities().shared {
         return Ok(());
     }
-    let store = TimedStore::new(Arc::clone(&context.store), Arc::clone(&context.clock), ADMIN_TIMEOUT);
     let program = std::env::current_exe().ok();
     let own = UsedTarget {
-        destination: target.queue.as_str().to_owned(),
+        destination: queue.as_str().to_owned(),
         hash: Sha256::digest(name).first_chunk().copied().unwrap_or_default(),
-        scopes: context.local.scopes(),
+        scopes: local.scopes(),
         program: program.and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned())),
     };
     let is_own = |row: &Row<UsedTarget>| row.value.as_ref() == Some(&own);
-    let mut before = TARGETS.read(&store).await?;
+    let mut before = TARGETS.read(store).await?;
     if before.iter().any(is_own) {
         return Ok(());
     }
-    if find_rival(&store, &target.queue, &own, &before).await?.is_some() {
+    if find_rival(store, queue, &own, &before).await?.is_some() {
         // The lease may have been the probe of another replica, which records its target next.
-        context.clock.sleep(PROBE).await;
-        before = TARGETS.read(&store).await?;
-        if let Some(rival) = find_rival(&store, &target.queue, &own, &before).await? {
-            confirm(context, rival)?;
+        store.clock.sleep(PROBE).await;
+        before = TARGETS.read(store).await?;
+        if let Some(rival) = find_rival(store, queue, &own, &before).await? {
+            confirm(store, local, rival)?;
         }
     }
-    TARGETS.append(&store, &own).await?;
+    TARGETS.append(store, &own).await?;
 
     // Of two services that start together, the one with the later row gives way.
-    let after = TARGETS.read(&store).await?;
+    let after = TARGETS.read(store).await?;
     let earlier = after.split(is_own).next().unwrap_or_default();
-    if let Some(rival) = find_rival(&store, &target.queue, &own, earlier).await?
+    if let Some(rival) = find_rival(store, queue, &own, earlier).await?
         && before.iter().all(|row| row.value.as_ref() != Some(rival))
-        && let Err(error) = confirm(context, rival)
+        && let Err(error) = confirm(store, local, rival)
     {
         let numbers: Vec<_> = after.iter().filter(|row| is_own(row)).map(|row| row.number).collect();
-        TARGETS.remove(&store, &numbers).await?;
+        TARGETS.remove(store, &numbers).await?;
         return Err(error);
     }
     Ok(store.trim(TARGETS.queue(), MAX_ROWS).await?)
@@ -138,7 +116,7 @@ async fn has_relay(store: &TimedStore, queue: &QueueName) -> Result<bool, StoreE
     Ok(assignments.iter().any(|assignment| assignment.leases.is_empty()))
 }
 
-fn confirm(context: &RelayContext, latest: &UsedTarget) -> Result<(), CheckError> {
+fn confirm(store: &TimedStore, local: &LocalState, latest: &UsedTarget) -> Result<(), CheckError> {
     let name = &latest.destination;
     let other = match latest.scopes.first() {
         Some(scope) => format!("the service that runs the scope {scope:?}"),
@@ -153,5 +131,5 @@ fn confirm(context: &RelayContext, latest: &UsedTarget) -> Result<(), CheckError
         ),
         repair: "Give this destination a name of its own".to_owned(),
     };
-    check_confirmed(&context.local, &hazard, context.clock.wall()).map_err(CheckError::Hazard)
+    check_confirmed(local, &hazard, store.clock.wall()).map_err(CheckError::Hazard)
 }
