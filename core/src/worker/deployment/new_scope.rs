@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::offsets::{OFFSETS, TopicWithOffsets};
 use super::start_check::{Stage, store_of};
-use super::{OFFSETS, TopicWithOffsets};
 use crate::check::hazard::{Hazard, HazardKind};
 use crate::error::StoreError;
 use crate::flow::Flow;

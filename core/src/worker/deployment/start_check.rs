@@ -21,7 +21,6 @@ use crate::flow::disposition::Unsettled;
 use crate::health::IssueKind;
 use crate::message::id::Scope;
 use crate::message::identify::{IdRule, Identify};
-use crate::message::origin::Origin;
 use crate::process_state::hazards::{CheckError, until_checked};
 use crate::store::system_tables::is_consumer_queue;
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
@@ -96,13 +95,11 @@ pub(in crate::worker) async fn check_survey(shared: &Shared) {
     }
 }
 
-/// Judges the consumer of a queue, whose origin is known only once it has connected.
-pub(super) async fn check_queue(shared: &Shared, queue: &str, origin: &Origin) {
-    advance(shared, || new_scope::check_queue(&shared.flow, queue, origin)).await;
-}
-
 /// Runs one part of the checks, and then enters the next stage or stops the worker.
-async fn advance<F: Future<Output = Result<Stage, CheckError>>>(shared: &Shared, check: impl Fn() -> F) {
+pub(super) async fn advance<F: Future<Output = Result<Stage, CheckError>>>(
+    shared: &Shared,
+    check: impl Fn() -> F,
+) {
     let flow = &shared.flow;
     let issue = shared.health.issue(IssueKind::StartCheck);
     // Another mode is the way out of a long outage of the store.
