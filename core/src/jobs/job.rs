@@ -253,10 +253,19 @@ impl Payload {
     /// Returns whether `stored` was made by the other rule, from different content. A store does not compare such
     /// fingerprints, and existing records of JSON jobs can have the hash of the bytes too.
     pub(super) fn conflicts_by_other_rule(&self, stored: &Fingerprint) -> bool {
-        let is_raw = stored.is_comparable_with(Fingerprint::raw(None));
-        is_raw == self.is_json && stored.conflicts_with(&self.fingerprint(!self.is_json))
-            || stored.is_comparable_with(Fingerprint::for_unknown_rule(None))
-                && *stored != Fingerprint::for_unknown_rule(self.bytes.as_deref())
+        // A redrive can't know the producer's rule, so the record that it creates has a rule of its own.
+        let is_from_redrive = stored.is_comparable_with(Fingerprint::for_unknown_rule(None));
+        if is_from_redrive {
+            return *stored != Fingerprint::for_unknown_rule(self.bytes.as_deref());
+        }
+        let is_stored_raw = stored.is_comparable_with(Fingerprint::raw(None));
+        let is_own_raw = !self.is_json;
+        if is_stored_raw == is_own_raw {
+            // The store has already compared whatever it can.
+            return false;
+        }
+        let by_other_rule = self.fingerprint(!self.is_json);
+        stored.conflicts_with(&by_other_rule)
     }
 }
 

@@ -188,18 +188,24 @@ pub(crate) fn sum(rows: &[Row<HistoryRow>], last_row: u64, live: &[Report]) -> B
         Some(HistoryRow::Running(report) | HistoryRow::Stopped(report)) => Some(report),
         _ => None,
     });
+    // An increment can be reported several times while it grows, so only its latest version counts.
     let mut distinct = BTreeMap::new();
     for report in stored.chain(live) {
         let Some(Increment { id, series }) = &report.increment else { continue };
         for (minute, tally) in series {
-            let largest = distinct.entry((&report.scope, *id, *minute)).or_insert(*tally);
-            *largest = (*largest).max(*tally);
+            let key = (&report.scope, *id, *minute);
+            let latest = distinct.entry(key).or_insert(*tally);
+            // No count ever decreases, so the later version is the greater one, whichever field differs first.
+            if *tally > *latest {
+                *latest = *tally;
+            }
         }
     }
     let mut scopes: BTreeMap<Scope, Series> =
         snapshot.iter().flat_map(|snapshot| snapshot.scopes.clone()).collect();
     for ((scope, _, minute), tally) in distinct {
-        scopes.entry(scope.clone()).or_default().entry(minute).or_default().add(tally);
+        let series = scopes.entry(scope.clone()).or_default();
+        series.entry(minute).or_default().add(tally);
     }
     scopes
 }

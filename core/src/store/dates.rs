@@ -42,6 +42,13 @@ impl Period {
         let micros = self.date.as_micros().saturating_add(store_time.as_micros());
         Timestamp::from_micros(micros.saturating_sub(self.store_time.as_micros()))
     }
+
+    /// Returns whether the date has only drifted, in either direction, between this period and `later`.
+    fn is_continued_by(self, later: Self) -> bool {
+        let expected = self.date_at(later.store_time);
+        let difference = expected.as_micros().abs_diff(later.date.as_micros());
+        Duration::from_micros(difference) < MIN_STEP
+    }
 }
 
 #[derive(Debug)]
@@ -56,7 +63,9 @@ impl Dates {
     /// Call this when the store opens.
     pub(super) fn new(time: StoreTime) -> Self {
         let mark = time.mark();
-        let opened = Period { store_time: mark.store_time, date: mark.highest_wall.max(build_date()) };
+        // The true date can't precede the last write, or the build of this program.
+        let earliest_date = mark.highest_wall.max(build_date());
+        let opened = Period { store_time: mark.store_time, date: earliest_date };
         Self { time, opened, periods: Mutex::default() }
     }
 
@@ -68,8 +77,9 @@ impl Dates {
     fn read_clock(&self) -> (Period, MutexGuard<'_, VecDeque<Period>>) {
         let mut periods = self.periods.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Period { store_time: self.time.now(), date: self.time.clock().wall() };
-        let expected = periods.back().map(|last| last.date_at(now.store_time));
-        if expected.is_some_and(|date| date.since(now.date).max(now.date.since(date)) < MIN_STEP) {
+        let continues_last_period = periods.back().is_some_and(|last| last.is_continued_by(now));
+        if continues_last_period {
+            // Only the end of a period is stored, and `now` is its new end.
             periods.pop_back();
         } else if periods.len() >= MAX_PERIODS {
             periods.pop_front();
@@ -82,13 +92,23 @@ impl Dates {
     /// `sent_at` is the start of its time to live, if another machine's clock has set that.
     pub(crate) fn for_message(&self, arrived_at: Timestamp, sent_at: Option<Timestamp>) -> Option<Date> {
         let (now, periods) = self.read_clock();
-        let is_wrong = |date| date < self.opened.date;
-        if arrived_at <= self.opened.store_time {
-            return is_wrong(now.date).then(|| Date::AtLeast(self.opened.date_at(now.store_time)));
+        let is_wrong_now = now.date < self.opened.date;
+        let is_from_earlier_run = arrived_at <= self.opened.store_time;
+        if is_from_earlier_run {
+            // The length of the downtime is unknown, so only the time since this start is certain to have passed.
+            let earliest_date = self.opened.date_at(now.store_time);
+            return is_wrong_now.then_some(Date::AtLeast(earliest_date));
         }
-        let arrival = periods.iter().find(|period| period.store_time >= arrived_at)?.date_at(arrived_at);
-        let start = arrival.max(sent_at.unwrap_or_default());
-        (is_wrong(arrival) || is_wrong(now.date))
-            .then(|| Date::Elapsed(start.after(now.store_time.since(arrived_at))))
+        let arrival_period = periods.iter().find(|period| period.store_time >= arrived_at)?;
+        let arrival_date = arrival_period.date_at(arrived_at);
+        let was_wrong_at_arrival = arrival_date < self.opened.date;
+        if !was_wrong_at_arrival && !is_wrong_now {
+            return None;
+        }
+        // A message can't arrive before it was sent, so a later date from its sender is closer to the truth.
+        let start = sent_at.map_or(arrival_date, |sent_at| sent_at.max(arrival_date));
+        // Store time does not step, so a correction of the date does not count as time in the store.
+        let time_in_store = now.store_time.since(arrived_at);
+        Some(Date::Elapsed(start.after(time_in_store)))
     }
 }

@@ -211,8 +211,17 @@ impl Operator {
             // One scan can also miss an event that is moving.
             references.extend(self.references(&table.name).await?.counts);
             for (order, has_text, erased, last_touch) in matches {
-                let is_unused = references.get(&order).copied() <= erased.filter(|_| redaction.is_preview);
-                if is_unused && (redaction.is_preview || table.remove(order, &last_touch).await?) {
+                let stored_events = references.get(&order).copied().unwrap_or(0);
+                let is_erased = if redaction.is_preview {
+                    // A preview removes nothing, so the scans have also counted the events that it would erase.
+                    stored_events <= erased.unwrap_or(0)
+                } else if stored_events == 0 {
+                    // The removal is refused if a writer has touched the original for another event meanwhile.
+                    table.remove(order, &last_touch).await?
+                } else {
+                    false
+                };
+                if is_erased {
                     redaction.report.originals += 1;
                 } else if has_text && redaction.report.remaining == 0 {
                     // Its events were stored during the erasure.
