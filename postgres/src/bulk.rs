@@ -9,7 +9,6 @@ use einmal::claim::{ClaimAnswer, ClaimRequest};
 use tokio_postgres::types::Type;
 
 use crate::config::Names;
-use crate::durability::flush_if_deferred;
 use crate::error::CallError;
 use crate::pool::Param;
 use crate::record::{COLUMNS, Columns, encode_fingerprint, micros};
@@ -22,7 +21,7 @@ const MAX_UNREAD: usize = 8;
 /// Reads the existing records, and whether each is unexpired and has no conflicting fingerprint. The `get_byte` test
 /// selects the fingerprint versions that may be comparable. `OFFSET` forces one index lookup per key.
 const READ: &str = "SELECT i.place,
-    t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (@COMPARABLE_VERSIONS)) IS NOT TRUE, @COLUMNS, @FLUSH
+    t.expires_at > @@now() AND (t.print <> i.print AND (get_byte(t.print, 0) # get_byte(i.print, 0)) IN (@COMPARABLE_VERSIONS)) IS NOT TRUE, @COLUMNS
 FROM unnest($1, $2) WITH ORDINALITY i (key, print, place), LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t";
 
 /// The batch form of the single-key insert. It returns the fencing token and the number of inserted keys.
@@ -81,7 +80,7 @@ fn keys_and_fingerprints(items: &[&ClaimRequest]) -> (Vec<Vec<u8>>, Vec<Option<V
 impl BulkClaims {
     pub(crate) fn new(names: &Names, durable_claims: bool) -> Self {
         let insert = INSERT.replace("@COMMIT", if durable_claims { "" } else { ASYNC_COMMIT });
-        let read = READ.replace("@COLUMNS", COLUMNS).replace("@FLUSH", &flush_if_deferred("t.flags"));
+        let read = READ.replace("@COLUMNS", COLUMNS);
         Self { read: names.render(&read), insert: names.render(&insert) }
     }
 

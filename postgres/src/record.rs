@@ -39,13 +39,11 @@ pub(crate) fn with_literals(sql: &str) -> String {
     numbers.iter().fold(sql, |sql, (name, number)| sql.replace(name, &number.to_string()))
 }
 
-// The bits of the `flags` column. `TOO_LONG` means that `data` holds only the length of the result.
+// The bits of the `flags` column. `TOO_LONG` means that `data` holds only the length of the result. The bit 8 is
+// ignored, and can't be reused, because rows of 0.1.10 may have it.
 pub(crate) const STARTED: i16 = 1;
 const ISOLATED: i16 = 2;
 pub(crate) const TOO_LONG: i16 = 4;
-/// A 0.1.10 worker may have committed the outcome without waiting for the disk. This version only reads the bit, and the
-/// schema's functions ignore it.
-pub(crate) const DEFERRED: i16 = 8;
 
 /// The longest duration that is distinguished from forever: about 18,000 years.
 const MAX_MICROS: i64 = 1 << 59;

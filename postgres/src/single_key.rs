@@ -28,9 +28,7 @@ use tokio_postgres::types::Type;
 use crate::config::{Names, StoreLimits};
 use crate::error::{CallError, Cause};
 use crate::pool::Param;
-use crate::record::{
-    COLUMNS, Columns, DEFERRED, TOO_LONG, encode_fingerprint, fence, fence_to_sql, micros, time,
-};
+use crate::record::{COLUMNS, Columns, TOO_LONG, encode_fingerprint, fence, fence_to_sql, micros, time};
 use crate::settle::encode_result;
 use crate::store::{ASYNC_COMMIT, StoreInner};
 
@@ -141,8 +139,7 @@ impl SingleKey {
             INSERT_CLAIM.replace("@BY_SCOPE", by_scope).replace("@ROOM", condition).replace("@COMMIT", commit)
         };
         Self {
-            // A deferred outcome is left to the general statement, which waits until it is durable.
-            read_outcome: names.render(&format!("SELECT {COLUMNS} {READ_OUTCOME} AND t.flags & {DEFERRED} = 0")),
+            read_outcome: names.render(&format!("SELECT {COLUMNS} {READ_OUTCOME}")),
             insert: names.render(&(new("", "") + COUNT_KEY)),
             insert_in_scope: names.render(
                 &INSERT_CLAIM_IN_SCOPE.replace("@COUNTED", COUNT_KEY).replace("@NEW", &new(" + (1::bigint << 62)", &in_scope)),

@@ -3,12 +3,8 @@
 //! A message of a busy consumer costs one round trip besides its handler's statements, because its commit carries the
 //! `BEGIN` and the insert of the next message. About once a second, a connection commits plainly instead.
 //!
-//! Invariants:
-//!
-//! - No lookup or claim returns an outcome before it is durable, even one that a 0.1.10 worker has deferred.
-//!   Tested by `deferred_outcome_survives_a_server_crash_once_it_was_returned_or_confirmed`.
-//! - A frozen holder loses its lock when its transaction's idle timeout ends.
-//!   Tested by `frozen_holder_loses_its_lock`.
+//! Invariant: A frozen holder loses its lock when its transaction's idle timeout ends.
+//! Tested by `frozen_holder_loses_its_lock`.
 
 pub(crate) mod arguments;
 mod begin;

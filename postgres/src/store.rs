@@ -33,7 +33,7 @@ use crate::capacity::Reclaimer;
 use crate::check::hidden_tables;
 use crate::commit::CommitStatements;
 use crate::config::{Names, PostgresConfig, StoreLimits};
-use crate::durability::{flush_if_deferred, preserve_commit_level};
+use crate::durability::preserve_commit_level;
 use crate::group_commit::GroupCommit;
 use crate::monitor::Monitor;
 use crate::optional::TIME_LIMIT;
@@ -91,9 +91,6 @@ use crate::{access, begin, list, pooler, schema};
 /// queries per lease.
 ///
 /// # Durability and switchovers
-///
-/// A 0.1.10 worker with deferred commits makes an outcome visible before it is durable. A worker that finds duplicates
-/// of such outcomes therefore waits for one disk sync per call.
 ///
 /// Neon runs with `fsync = off` and makes commits durable in its storage layer, so Einmal doesn't report that setting
 /// there. Each restart empties the unlogged tables, which loses no outcome or job.
@@ -208,13 +205,13 @@ impl Statements {
         };
         // Also select an outcome's stored fingerprint, for the versions that the function does not compare.
         let fingerprint = "(SELECT t.print FROM @@records t WHERE c.answer IN (2, 3) AND t.key = $1[c.ordinality]) AS print";
-        // This runs after the function, which turns `synchronous_commit` on, and before any flush, which does so again.
+        // This runs after the function, which turns `synchronous_commit` on.
         let commit = if durable_claims {
             ""
         } else {
             ", CASE c.ordinality WHEN 1 THEN set_config('synchronous_commit', 'off', true) END"
         };
-        let columns = names.render(&format!("*{commit}, {fingerprint}, {}", flush_if_deferred("c.o_flags")));
+        let columns = names.render(&format!("*{commit}, {fingerprint}"));
         let claim = format!("{} WITH ORDINALITY c", call("claim", 14).replacen('*', &columns, 1));
         let stats = |size: &str| {
             names.render(&format!(

@@ -80,9 +80,6 @@ pub struct Report {
     /// Whether its own [`PauseSwitch`](crate::worker::PauseSwitch) is paused, which an operator can't change.
     #[serde(default)]
     pub paused_by_program: bool,
-    /// Always `true`. Without it, the command and the web page of 0.1.10 warn that the worker ignores a pause.
-    #[serde(default)]
-    pub obeys_pause: bool,
     /// Its circuit breaker, while that is open.
     pub breaker: Option<OpenBreaker>,
     /// The consumer lag of its Kafka partitions, or the number of unacknowledged messages in its queue.
@@ -99,9 +96,6 @@ pub struct Report {
     /// The activity that is not in the history yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) increment: Option<Increment>,
-    /// Without it, a worker of 0.1.10 stores each event with a copy of its whole message.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) reads_originals: bool,
     /// The hashes of the topics and queues that have messages in its queue, but that it does not consume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unread_sources: Vec<u64>,
@@ -192,14 +186,12 @@ impl Report {
             failed_attempts: 0,
             paused: false,
             paused_by_program: false,
-            obeys_pause: true,
             breaker: None,
             lag: None,
             retries: None,
             lag_is_shared: false,
             age_seconds: 0.0,
             increment: None,
-            reads_originals: true,
             unread_sources: Vec::new(),
             reader: None,
             key_lifetime: None,
@@ -244,7 +236,6 @@ impl Operator {
         };
         for report in &mut reports {
             report.increment = None;
-            report.reads_originals = false;
             report.reader = None;
             report.key_lifetime = None;
         }

@@ -17,7 +17,6 @@ use self::markers::{MarkerArguments, WorkerMarkers};
 use self::readiness::ReadinessCheck;
 use crate::batch::BatchItem;
 use crate::config::Names;
-use crate::durability::flush_if_deferred;
 use crate::error::{CallError, Cause};
 use crate::group_commit::GroupCommit;
 use crate::pool::Param;
@@ -26,7 +25,7 @@ use crate::store::{StoreInner, unexpected_response};
 
 /// The first column identifies a row. A positive number is the position of a key that has a record, and a negative one
 /// that of a marker. Row zero has the time and the barrier. `OFFSET` forces one index lookup per key.
-const READ: &str = "SELECT i.place, t.expires_at, NULL::int8, @FLUSH, t.print, @COLUMNS
+const READ: &str = "SELECT i.place, t.expires_at, NULL::int8, NULL::text, t.print, @COLUMNS
 FROM unnest($1) WITH ORDINALITY i (key, place), LATERAL (SELECT * FROM @@records r WHERE r.key = i.key OFFSET 0) t
 UNION ALL SELECT 0, @@now(), pg_sequence_last_value('@@barrier'), @SETTINGS, @NO_RECORD";
 
@@ -50,7 +49,7 @@ impl Lookups {
     pub(crate) fn new(names: &Names, max_in_flight: usize) -> Self {
         let no_record = format!("NULL{}", ", NULL".repeat(COLUMNS.split(',').count()));
         let render = |sql: &str, settings: &str| {
-            let sql = sql.replace("@FLUSH", &flush_if_deferred("t.flags")).replace("@SETTINGS", settings);
+            let sql = sql.replace("@SETTINGS", settings);
             names.render(&sql.replace("@COLUMNS", COLUMNS).replace("@NO_RECORD", &no_record))
         };
         Self {

@@ -1,4 +1,4 @@
-//! Tests for the store's side of the single-write inbox: lookups, markers, locked keys and deferred outcomes.
+//! Tests for the store's side of the single-write inbox: lookups, markers and locked keys.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -9,14 +9,13 @@ use einmal::claim::{
 };
 use einmal::store::single_write::{Begin, Finish, Finished, Found, Lookup, LookupResponse, Marker, NewKey};
 use einmal::{DedupStore, DedupStoreExt, Fingerprint, Scope, TransactionalStore};
-use einmal_postgres::{Isolation, PostgresConfig, PostgresStore, PostgresTx, migrate};
+use einmal_postgres::{Isolation, PostgresStore, PostgresTx, migrate};
 use einmal_services::wait::until_async;
 use futures_util::future::join_all;
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::database::Database;
 use crate::common::pooler::Pooler;
-use crate::common::{Schema, WAIT_TIMEOUT, claim, connect, dedicated, request};
+use crate::common::{Schema, WAIT_TIMEOUT, claim, request};
 
 const HELD: SettleAnswer = SettleAnswer::Applied(Standing::Held);
 const COMPLETED: SettleAnswer = SettleAnswer::Applied(Standing::Completed);
@@ -79,22 +78,6 @@ async fn commit_single_write(store: &PostgresStore, id: &str) {
     let finish = Finish { completed, unused: &[], next: None };
     let finished = store.single_write().unwrap().commit_outcomes(tx, finish).await.unwrap();
     assert!(matches!(finished, Finished::Committed(None)));
-}
-
-/// Commits an outcome as a 0.1.10 worker with deferred commits does: with flag 8, and without waiting for the disk.
-async fn commit_deferred(store: &PostgresStore, client: &tokio_postgres::Client, id: &str) -> Claim {
-    let claim = provisional_claims(store, &[request(id)]).await.remove(0);
-    let sql = "INSERT INTO einmal.records (
-            generation, fence, first_at, expires_at, look_at, until, ended_fence,
-            failures, interruptions, crashes, attempts, state, flags, ended_by, key, ended_token
-        ) VALUES (
-            $1, $1, einmal.now(), einmal.now() + 86400e6, einmal.now() + 86400e6, einmal.now(), $1,
-            0, 0, 0, 1, 4, 8, 2, $2, $3
-        )
-        RETURNING nextval('einmal.made'), set_config('synchronous_commit', 'off', true)";
-    let fence = i64::try_from(claim.fence.get()).unwrap();
-    client.execute(sql, &[&fence, &claim.key.encode(), &claim.token.as_bytes().as_slice()]).await.unwrap();
-    claim
 }
 
 async fn number(schema: &Schema, sql: &str) -> i64 {
@@ -255,65 +238,19 @@ async fn renewal_above_read_committed_skips_locked_rows_and_still_refuses_stale_
     }
 }
 
-/// A 0.1.10 worker can defer commits during a rolling upgrade. The WAL writer is stopped, so such a commit survives the
-/// crash only if the call after it waited for the disk.
-#[tokio::test(flavor = "multi_thread")]
-async fn deferred_outcome_survives_a_server_crash_once_it_was_returned_or_confirmed() {
-    const SETTINGS: [&str; 3] = ["synchronous_commit=off", "autovacuum=off", "bgwriter_lru_maxpages=0"];
-    let test = "deferred_outcome_survives_a_server_crash_once_it_was_returned_or_confirmed";
-    let Some((_dir, server)) = dedicated::cluster(test) else { return };
-    server.start(&SETTINGS).unwrap();
-    let config =
-        |is_durable| PostgresConfig::builder(server.address()).durable_claims(is_durable).build().unwrap();
-    migrate(&config(true)).await.unwrap();
-    let mut lost = Vec::new();
-    for path in ["other key", "lookup", "markers", "claim", "fast claim", "batch", "settle"] {
-        let store = PostgresStore::connect(config(path != "fast claim")).await.unwrap();
-        let client = connect(&server.address()).await;
-        // After a duplicate, the single-key path reads before it inserts.
-        let earlier = format!("before {path}");
-        store.complete(&claim(&store, &earlier).await, None).await.unwrap();
-        store.claim(request(&earlier)).await.unwrap();
-        let wal_writer = stop_wal_writer(&client).await;
-        let held = commit_deferred(&store, &client, path).await;
-        let is_completed = |response: &_| matches!(response, Ok(ClaimAnswer::Completed(_)));
-        let is_expected = match path {
-            "other key" => matches!(find(&store, &earlier).await, Found::Outcome(_)),
-            "lookup" => {
-                matches!(look_up(&store, &[request(path)], (0, 1), &[]).await.found[0], Found::Outcome(_))
-            }
-            "markers" => matches!(find(&store, path).await, Found::Outcome(_)),
-            "batch" => {
-                store.claim_many(vec![request(path), request(&earlier)]).await.iter().all(is_completed)
-            }
-            "settle" => store.complete(&held, None).await.unwrap() == COMPLETED,
-            _ => is_completed(&store.claim(request(path)).await),
-        };
-        kill_process(wal_writer, Signal::KILL).unwrap();
-        server.kill().unwrap();
-        server.start(&SETTINGS).unwrap();
-        assert!(is_expected, "{path}");
-        let store = PostgresStore::connect(config(true)).await.unwrap();
-        match store.complete(&held, None).await.unwrap() {
-            SettleAnswer::Refused(_) => lost.push(path),
-            response @ SettleAnswer::Applied(_) => assert_eq!(response, COMPLETED),
-        }
-    }
-    assert_eq!(lost, ["other key"]);
-}
+#[tokio::test]
+async fn outcome_with_the_unused_flag_of_old_rows_is_found_on_every_path() {
+    let Some(schema) = Schema::create().await else { return };
+    let store = schema.store().await;
+    let held = claim(&store, "old").await;
+    store.complete(&held, Some("result".into())).await.unwrap();
+    let expected = store.claim(request("old")).await.unwrap();
+    assert!(matches!(expected, ClaimAnswer::Completed(_)), "{expected:?}");
 
-/// Stops the WAL writer while it is idle, because it must hold no lock.
-async fn stop_wal_writer(client: &tokio_postgres::Client) -> Pid {
-    let idle = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'WalWriterMain'";
-    loop {
-        let Some(row) = client.query_opt(idle, &[]).await.unwrap() else { continue };
-        let pid = Pid::from_raw(row.get(0)).unwrap();
-        kill_process(pid, Signal::STOP).unwrap();
-        if client.query_opt(idle, &[]).await.unwrap().is_some() {
-            return pid;
-        }
-        kill_process(pid, Signal::CONT).unwrap();
-    }
+    schema.run("UPDATE @.records SET flags = flags | 8").await;
+    assert_eq!(store.claim(request("old")).await.unwrap(), expected);
+    assert_eq!(store.claim_many(vec![request("old"), request("new")]).await.remove(0).unwrap(), expected);
+    assert!(matches!(find(&store, "old").await, Found::Outcome(_)));
 }
 
 #[tokio::test]

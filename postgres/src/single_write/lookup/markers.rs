@@ -26,11 +26,10 @@ UNION ALL SELECT -o.place, m.first_offset, m.last_offset, NULL, @NO_RECORD FROM 
     WHERE m.scope = o.scope AND m.source = o.source AND m.partition = o.partition AND m.worker <> o.worker OFFSET 0
 ) m";
 
-/// Markers write no WAL, but a read that prunes a page does, and the commit would then wait for the disk. It should
-/// only do so for a deferred outcome, whose flush has assigned a transaction ID by now. The worker's other lookups
-/// wait for its marker meanwhile, so they need a longer lock timeout.
-pub(super) const SETTINGS: &str = "set_config('lock_timeout', '5s', true)
-    || CASE WHEN pg_current_xact_id_if_assigned() IS NULL THEN set_config('synchronous_commit', 'off', true) END";
+/// Markers write no WAL, but a read that prunes a page does, and the commit would then wait for the disk. The worker's
+/// other lookups wait for its marker, so they need a longer lock timeout.
+pub(super) const SETTINGS: &str =
+    "set_config('lock_timeout', '5s', true) || set_config('synchronous_commit', 'off', true)";
 
 /// Retains the markers of each partition's last eight workers, for 30 days.
 pub(super) const PRUNE: &str = "DELETE FROM @@markers WHERE ctid = ANY (ARRAY(

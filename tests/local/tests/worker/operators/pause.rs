@@ -3,7 +3,6 @@
 use einmal::Scope;
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{RedriveState, Report};
-use einmal::store::queue::{ListKind, QueueName};
 use einmal::worker::{CircuitBreaker, PauseSwitch, RateLimit};
 use einmal_testkit::{Fault, Method};
 use tokio_util::sync::CancellationToken;
@@ -139,11 +138,6 @@ async fn reports_show_the_open_breaker_and_the_lag() {
     running.worker.health().set_lag(Some(7), false);
     rig.wait(MINUTE).await;
     let [mut report]: [Report; 1] = drive(&rig.clock, operator.workers()).await.unwrap().try_into().unwrap();
-    // Version 0.1.10 reads these fields during a rolling upgrade.
-    let reports = QueueName::new("einmal:reports").unwrap();
-    let rows = store.queue().unwrap().list(&reports, ListKind::Dead, None, 1).await.unwrap();
-    let stored: serde_json::Value = serde_json::from_slice(&rows.entries[0].body).unwrap();
-    assert!(stored["obeys_pause"] == true && stored["reads_originals"] == true, "{stored}");
     let breaker = report.breaker.clone().unwrap();
     assert!(
         breaker.error.contains("connection refused") && breaker.since.since(began) < 10 * SECOND,
