@@ -58,7 +58,7 @@ pub enum AmqpWorkerError {
 /// 2. It republishes an unordered message to the end of the queue, which resets the count. That happens at half the
 ///    limit, or after 3 redeliveries if the limit is unknown. At three quarters, an ordered message moves into the store
 ///    and runs from there. It is republished instead, so that later messages overtake it, without durable retries, if it
-///    is a request, or if the store fails, has no ordered queue or would not outlive the worker.
+///    is a request, or if the store fails, has no queue or would not outlive the worker.
 /// 3. It moves the message to the dead-letter queue if republishing fails, and either the backup has failed or three
 ///    quarters of the limit are used. Republishing fails on a full `reject-publish` queue, and without write
 ///    permission on `amq.default`.

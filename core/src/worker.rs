@@ -161,7 +161,7 @@ struct Shared {
     blocked_partitions: Option<BlockedPartitions>,
     /// Whether messages with the same key have an order, which a redrive must keep.
     has_order: bool,
-    /// `None` for jobs, without an ordered queue, and for a broker's messages that have neither durable retries nor an
+    /// `None` for jobs, without a queue, and for a broker's messages that have neither durable retries nor an
     /// order.
     handover: Option<handover::Handovers>,
     /// `None` if the handler takes one message at a time.

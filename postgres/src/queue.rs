@@ -23,8 +23,8 @@ use bytes::Bytes;
 use einmal::claim::{Fence, Record, SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
-    History, InOrderQueue, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges,
-    QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    History, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName,
+    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{DedupKey, StoreError, StoreErrorKind};
 use futures_util::future::BoxFuture;
@@ -437,16 +437,12 @@ impl QueueStore for PostgresStore {
         rows::waiting_page(&rows).ok_or_else(unexpected_response)
     }
 
-    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
-        by_number::numbers(self, queue, from).await.map(Some)
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {
+        by_number::numbers(self, queue, from).await
     }
 
-    async fn read_dead_letters(
-        &self,
-        queue: &QueueName,
-        numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>> {
-        by_number::read(self, queue, &numbers).await.map(Some)
+    async fn read_dead_letters(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<Vec<Option<Listed>>> {
+        by_number::read(self, queue, &numbers).await
     }
 
     async fn __private_read_records(&self, keys: &[&DedupKey]) -> Result<Option<Vec<Option<Record>>>> {
@@ -461,31 +457,23 @@ impl QueueStore for PostgresStore {
         self.remove_dead_letters(queue, &numbers, false).await
     }
 
-    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Counts> {
         pooled::join(self, worker, queue, lease).await
-    }
-
-    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        pooled::take(self, worker, &take).await
     }
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         pooled::finish(self, queue, &verdicts).await
     }
 
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        Some(self)
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<bool> {
+        delay::end(self, &request).await
     }
 
-    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
-        delay::end(self, &request).await.map(Some)
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<bool> {
+        erase::erase_outcome(self, key, generation).await
     }
 
-    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
-        erase::erase_outcome(self, key, generation).await.map(Some)
-    }
-
-    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
-        amend::amend(self, &request).await.map(Some)
+    async fn amend(&self, request: AmendRequest) -> Result<bool> {
+        amend::amend(self, &request).await
     }
 }

@@ -27,8 +27,8 @@ use einmal::claim::{Fence, Phase, SettleAnswer, SettleRequest, Token, state};
 use einmal::store::Groups;
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Amendment, Counts, DelayEnd, EndDelayRequest, Entry, EntryId,
-    EntryLocation, History, InOrderQueue, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress,
-    QueueChanges, QueueName, QueueStore, Shard, ShardAssignment, Take, TakenBatch, Verdict, accept,
+    EntryLocation, History, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges,
+    QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict, accept,
 };
 use einmal::{DedupKey, FailReason, StoreError, StoreErrorKind};
 
@@ -40,7 +40,7 @@ use crate::record::{self, CallId, micros};
 use crate::scripts::{
     ACCEPT, ACCEPT_WHEN_FULL, AMEND, DEAD_LETTER, DEAD_LETTER_NUMBERS, END_DELAY, ERASE, FINISH,
     FINISH_POOLED, HOLD, JOIN_POOL, LIST, NOTE, PUSH, READ_DEAD_LETTERS, RELEASE, REMOVE_DEAD_LETTERS,
-    SETTLE_WITH, STATS, Script, TAKE, TAKE_POOLED,
+    SETTLE_WITH, STATS, Script, TAKE,
 };
 use crate::store::RedisStore;
 
@@ -196,17 +196,6 @@ impl RedisStore {
         })
     }
 
-    async fn take_and_reserve(
-        &self,
-        script: &'static Script,
-        worker: Token,
-        take: &Take,
-    ) -> StoreResult<TakenBatch> {
-        let arguments = [bytes(worker.as_bytes())].into_iter().chain(take_arguments(take)).collect();
-        let unfenced = |number| Some(Shard { number, fence: Fence::new(0) });
-        self.run_script(script, arguments, true, |reader| reader.taken_batch(unfenced)).await
-    }
-
     /// Removes dead letters, and returns how many. They go back into the queue if `resend` is set, and are otherwise
     /// discarded.
     async fn remove_dead_letters(
@@ -360,21 +349,19 @@ impl QueueStore for RedisStore {
         self.run_script(&LIST, arguments, false, ReplyReader::page_with_delays).await
     }
 
-    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> StoreResult<Option<Vec<u64>>> {
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> StoreResult<Vec<u64>> {
         let arguments = vec![text(queue), bytes(number(from))];
-        self.run_script(&DEAD_LETTER_NUMBERS, arguments, false, ReplyReader::numbers).await.map(Some)
+        self.run_script(&DEAD_LETTER_NUMBERS, arguments, false, ReplyReader::numbers).await
     }
 
     async fn read_dead_letters(
         &self,
         queue: &QueueName,
         numbers: Vec<u64>,
-    ) -> StoreResult<Option<Vec<Option<Listed>>>> {
+    ) -> StoreResult<Vec<Option<Listed>>> {
         let mut arguments = vec![text(queue), text(MAX_BYTES)];
         arguments.extend(numbers.iter().copied().map(number).map(bytes));
-        self.run_script(&READ_DEAD_LETTERS, arguments, false, |reader| reader.dead_letters(numbers))
-            .await
-            .map(Some)
+        self.run_script(&READ_DEAD_LETTERS, arguments, false, |reader| reader.dead_letters(numbers)).await
     }
 
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> StoreResult<u64> {
@@ -385,27 +372,9 @@ impl QueueStore for RedisStore {
         self.remove_dead_letters(queue, numbers, false).await
     }
 
-    async fn join_pool(
-        &self,
-        worker: Token,
-        queue: &QueueName,
-        lease: Duration,
-    ) -> StoreResult<Option<Counts>> {
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> StoreResult<Counts> {
         let arguments = vec![bytes(worker.as_bytes()), text(queue), text(micros(lease))];
-        self.run_script(&JOIN_POOL, arguments, false, |mut reader| {
-            let needs_shards = reader.flag()?;
-            let counts = reader.counts(queue.clone())?;
-            Some((!needs_shards).then_some(counts))
-        })
-        .await
-    }
-
-    async fn take_pooled(&self, worker: Token, take: Take) -> StoreResult<TakenBatch> {
-        self.take_and_reserve(&TAKE_POOLED, worker, &take).await
-    }
-
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        Some(self)
+        self.run_script(&JOIN_POOL, arguments, false, |mut reader| reader.counts(queue.clone())).await
     }
 
     async fn finish_pooled(
@@ -416,21 +385,21 @@ impl QueueStore for RedisStore {
         self.run_script(&FINISH_POOLED, finish_arguments(queue, &verdicts), true, |_| Some(())).await
     }
 
-    async fn end_delay(&self, request: EndDelayRequest) -> StoreResult<Option<bool>> {
+    async fn end_delay(&self, request: EndDelayRequest) -> StoreResult<bool> {
         let (end, reason) = match &request.end {
             DelayEnd::Due => ("due", ""),
             DelayEnd::Remove => ("remove", ""),
             DelayEnd::DeadLetter(reason) => ("dead", reason.as_str()),
         };
         let arguments = vec![text(&request.queue), bytes(number(request.number)), text(end), text(reason)];
-        self.run_script(&END_DELAY, arguments, true, |mut reader| reader.flag()).await.map(Some)
+        self.run_script(&END_DELAY, arguments, true, |mut reader| reader.flag()).await
     }
 
-    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> StoreResult<Option<bool>> {
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> StoreResult<bool> {
         let erased =
             match state::erase_outcome(einmal::DedupStore::get(self, key).await?.as_ref(), generation) {
                 (state::Change::Put(erased), _) => erased,
-                (_, response) => return Ok(Some(response)),
+                (_, response) => return Ok(response),
             };
         let tail = match &erased.phase {
             Phase::Completed(outcome) => postcard::to_vec(&outcome.result).ok(),
@@ -440,10 +409,10 @@ impl QueueStore for RedisStore {
         let tail = tail.ok_or_else(|| batch::undecodable(key))?;
         let argument = [&record::NO_GROUP[..], &generation.get().to_be_bytes(), &tail].concat();
         let found = batch::write_one(&self.client, &ERASE, key, argument).await?;
-        found.verify_change(key, state::erase_outcome(found.record.as_ref(), generation)).map(Some)
+        found.verify_change(key, state::erase_outcome(found.record.as_ref(), generation))
     }
 
-    async fn amend(&self, request: AmendRequest) -> StoreResult<Option<bool>> {
+    async fn amend(&self, request: AmendRequest) -> StoreResult<bool> {
         let AmendRequest { key, queue, id, order, amendment } = request;
         let (duration, reason) = match amendment {
             Amendment::Cancel { retention } => {
@@ -454,9 +423,7 @@ impl QueueStore for RedisStore {
         let head = [&id.as_bytes()[..], &order.to_be_bytes(), &micros(duration).to_be_bytes()].concat();
         let arguments = vec![text(queue), head.into(), reason.into()];
         match self.client.call(call(&self.client, &AMEND, [&key], arguments, true)).await {
-            Ok(reply) => {
-                ReplyReader::new(reply).flag().map(Some).ok_or_else(|| CallError::unexpected_reply().error)
-            }
+            Ok(reply) => ReplyReader::new(reply).flag().ok_or_else(|| CallError::unexpected_reply().error),
             Err(CallError { cause: Cause::Undecodable(_), .. }) => Err(batch::undecodable(&key)),
             Err(failure) => Err(failure.into_error()),
         }

@@ -106,8 +106,6 @@ pub(crate) static RELEASE: Script = script!("queue/common" "queue/release");
 pub(crate) static TAKE: Script = script!("queue/common" "queue/consume" "queue/take");
 pub(crate) static FINISH: Script = script!("queue/common" "queue/consume" "queue/finish");
 pub(crate) static JOIN_POOL: Script = script!("queue/common" "queue/join_pool");
-pub(crate) static TAKE_POOLED: Script =
-    script!("queue/common" "queue/consume" "queue/merge" "queue/pool" "queue/take_pooled");
 pub(crate) static TAKE_IN_ORDER: Script =
     script!("queue/common" "queue/consume" "queue/merge" "queue/pool" "queue/blocked" "queue/take_in_order");
 pub(crate) static HAND_OVER: Script = script!(new_work "formats" "record" "queue/common" "queue/accept_rules" "queue/blocked" "queue/hand_over");
@@ -136,7 +134,7 @@ pub(crate) static REMOVE_STEPS: Script = script!("steps/common" "steps/remove");
 
 pub(crate) static MARKER: Script = script!("marker");
 
-pub(crate) static ALL: [&Script; 43] = [
+pub(crate) static ALL: [&Script; 42] = [
     &CLAIM,
     &CLAIM_WHEN_FULL,
     &SETTLE,
@@ -157,7 +155,6 @@ pub(crate) static ALL: [&Script; 43] = [
     &TAKE,
     &FINISH,
     &JOIN_POOL,
-    &TAKE_POOLED,
     &TAKE_IN_ORDER,
     &HAND_OVER,
     &HAND_OVER_WHEN_FULL,

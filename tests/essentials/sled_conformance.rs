@@ -6,7 +6,6 @@ einmal_testkit::conformance!(
     without = [sharing, hold_sync, damage]
 );
 einmal_testkit::queue_conformance!(embedded::Embedded::<einmal::store::sled::Sled>::default(), without = []);
-einmal_testkit::in_order_conformance!(embedded::Embedded::<einmal::store::sled::Sled>::default());
 einmal_testkit::steps_conformance!(
     embedded::Embedded::<einmal::store::sled::Sled>::default(),
     without = [sharing]

@@ -3,6 +3,10 @@
 //! A message's ID and payload are its number, and its key is that number's last digit. The keys are dealt to the
 //! partitions in turn, so three consecutive keys cover all partitions, whichever version owns them.
 
+#[path = "upgrade/socket.rs"]
+mod socket;
+
+use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
@@ -156,9 +160,33 @@ async fn messages_without_ids_keep_their_places_under_the_last_release() {
 }
 
 /// The service stops when its standard input is closed, and so also when the test fails.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a service of the last release"]
+async fn command_of_the_last_release_works_through_todays_socket() {
+    let directory = tempfile::tempdir().unwrap();
+    let _store = socket::open(directory.path()).await;
+    assert!(released_program().arg("operate").arg(directory.path()).status().unwrap().success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a service of the last release"]
+async fn todays_command_works_through_the_socket_of_the_last_release() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut command = released_program();
+    command.arg("open").arg(directory.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut released = command.spawn().unwrap();
+    let mut output = BufReader::new(released.stdout.take().unwrap()).lines();
+    assert_eq!(output.next().unwrap().unwrap(), "open");
+    socket::operate(directory.path()).await;
+    assert!(released.wait().unwrap().success());
+}
+
+fn released_program() -> Command {
+    Command::new(std::env::var_os("EINMAL_RELEASED_SERVICE").expect("upgrade.sh sets this variable"))
+}
+
 fn start_released(url: &str, topic: &Topic) -> Child {
-    let program = std::env::var_os("EINMAL_RELEASED_SERVICE").expect("upgrade.sh sets this variable");
-    Command::new(program).args([url, &topic.brokers, &topic.name]).stdin(Stdio::piped()).spawn().unwrap()
+    released_program().args([url, &topic.brokers, &topic.name]).stdin(Stdio::piped()).spawn().unwrap()
 }
 
 fn start_current(store: PostgresStore, topic: &Topic) -> Running {
@@ -176,7 +204,7 @@ async fn wake(store: &PostgresStore) -> u64 {
     let queues = store.queue().unwrap();
     let mut waiting = 0;
     for counts in queues.look().await.unwrap() {
-        queues.in_order().unwrap().wake(&counts.queue, Wake::Soonest(1000)).await.unwrap();
+        queues.wake(&counts.queue, Wake::Soonest(1000)).await.unwrap();
         waiting += counts.waiting;
     }
     waiting

@@ -53,7 +53,6 @@ kinds! {
         MixedOrigins = "mixed_origins",
         SharedScope = "shared scope",
         Replicas = "replicas",
-        JobOrder = "job order",
         HeldJobs = "held jobs",
         NoOrderingKeys = "no ordering keys",
         CompetingConsumers = "competing consumers",

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{JobError, Jobs, Status, job};
-use crate::error::{StoreError, StoreErrorKind};
+use crate::error::StoreError;
 use crate::message::id::DedupKey;
 use crate::outbox::is_suppressed;
 use crate::policy::Policy;
@@ -16,8 +16,7 @@ impl Jobs {
     /// [retention](super::JobsBuilder::cancelled_retention). A running handler is
     /// [notified](crate::Context::cancel_requested) and decides for itself.
     ///
-    /// If an earlier run was interrupted, or the store [can't remove](crate::store::queue::QueueStore::amend) jobs, a
-    /// waiting job stays open until it is due. It then ends without running.
+    /// If an earlier run was interrupted, a waiting job stays open until it is due. It then ends without running.
     ///
     /// A job that was [sent](Self::message) or [enqueued in a transaction](Self::enqueue_in) is not affected while it
     /// runs. Its status is then open without a cancellation request, so repeat the call.
@@ -32,7 +31,7 @@ impl Jobs {
         self.accept_sent(&key, /* will_cancel */ true).await?;
         let retention = self.shared.cancelled_retention.get().copied();
         let retention = retention.unwrap_or_else(|| Policy::default().rules().retention);
-        if self.amend(&key, Amendment::Cancel { retention }).await? == Some(true) {
+        if self.amend(&key, Amendment::Cancel { retention }).await? {
             self.shared.has_freed_capacity.store(true, Ordering::Relaxed);
             return Ok(Some(Status::Cancelled));
         }
@@ -56,9 +55,8 @@ impl Jobs {
     /// ```
     ///
     /// # Errors
-    /// When the ID is invalid, the delay exceeds ten years, or the store fails or does not support rescheduling.
+    /// When the ID is invalid, the delay exceeds ten years, or the store fails.
     pub async fn reschedule(&self, id: &str, delay: Duration) -> Result<bool, JobError> {
-        const UNSUPPORTED: &str = "the store can't reschedule jobs: implement `QueueStore::amend` for it";
         let amendment = Amendment::Reschedule { delay: job::check_delay(delay)? };
         if is_suppressed() {
             return Ok(true);
@@ -69,10 +67,10 @@ impl Jobs {
         if let Some(local) = self.shared.store.local_state().filter(|_| delay.is_zero()) {
             local.arrivals(&self.shared.queue).notify_one();
         }
-        Ok(is_amended.ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, UNSUPPORTED))?)
+        Ok(is_amended)
     }
 
-    async fn amend(&self, key: &DedupKey, amendment: Amendment) -> Result<Option<bool>, StoreError> {
+    async fn amend(&self, key: &DedupKey, amendment: Amendment) -> Result<bool, StoreError> {
         let store = &self.shared.store;
         let queue = self.shared.queue.clone();
         let id = entry_id(key);

@@ -114,11 +114,9 @@ impl DeadLetterHook for Jobs {
 impl Jobs {
     async fn has_job(&self, key: &DedupKey) -> Result<bool, StoreError> {
         let store = &self.shared.store;
-        if let Some(in_order) = store.in_order() {
-            let waiting = in_order.__private_next_with_id(&self.shared.queue, sent_entry_id(key), 0);
-            if store.call(waiting).await?.is_some() {
-                return Ok(true);
-            }
+        let waiting = store.queue_store()?.__private_next_with_id(&self.shared.queue, sent_entry_id(key), 0);
+        if store.call(waiting).await?.is_some() {
+            return Ok(true);
         }
         Ok(store.call(store.get(key)).await?.is_some())
     }

@@ -14,25 +14,25 @@ use crate::policy::Policy;
 use crate::queue_format::{DecodedEntry, entry_id, order_hash, sent_entry_id};
 use crate::store::DedupStoreExt;
 use crate::store::queue::{
-    AcceptAnswer, AcceptRequest, DelayEnd, EndDelayRequest, Entry, EntryLocation, InOrderQueue, Listed,
-    NoteRequest, Shard, Verdict, Wake,
+    AcceptAnswer, AcceptRequest, DelayEnd, EndDelayRequest, Entry, EntryLocation, Listed, NoteRequest, Shard,
+    Verdict, Wake,
 };
 
 impl Jobs {
     /// Replaces all sent entries of `key` with one accepted entry, which is due at the same time.
     pub(super) async fn accept_sent(&self, key: &DedupKey, will_cancel: bool) -> Result<(), StoreError> {
         let store = &self.shared.store;
-        let Some(in_order) = store.in_order() else { return Ok(()) };
+        let queue_store = store.queue_store()?;
         let id = sent_entry_id(key);
         let mut after = 0;
         // An entry that becomes due meanwhile gets a higher number, and is found again.
         while let Some((sent, remaining)) =
-            store.call(in_order.__private_next_with_id(&self.shared.queue, id, after)).await?
+            store.call(queue_store.__private_next_with_id(&self.shared.queue, id, after)).await?
         {
             after = sent.number;
             let Some(mut request) = self.copy(key, &sent) else { continue };
             request.entry.delay = remaining.max(self.release_retry(key).await?);
-            let response = store.call(store.queue_store()?.accept(vec![request])).await?.pop();
+            let response = store.call(queue_store.accept(vec![request])).await?.pop();
             let is_obsolete = match response.ok_or_else(crate::store::missing_response)? {
                 AcceptAnswer::Accepted(_) => true,
                 AcceptAnswer::Known(record) if matches!(record.phase, Phase::Released { .. }) => {
@@ -42,7 +42,7 @@ impl Jobs {
                 AcceptAnswer::Known(_) | AcceptAnswer::Conflict => will_cancel && !remaining.is_zero(),
             };
             if is_obsolete {
-                self.remove(in_order, &sent, remaining).await?;
+                self.remove(&sent, remaining).await?;
             }
         }
         Ok(())
@@ -86,39 +86,36 @@ impl Jobs {
         Some(AcceptRequest { key, fingerprint, failed_in: None, entry })
     }
 
-    async fn remove(
-        &self,
-        in_order: &dyn InOrderQueue,
-        sent: &Listed,
-        remaining: Duration,
-    ) -> Result<(), StoreError> {
+    async fn remove(&self, sent: &Listed, remaining: Duration) -> Result<(), StoreError> {
         let store = &self.shared.store;
+        let queue_store = store.queue_store()?;
         let queue = &self.shared.queue;
         let number = sent.number;
         let Some(order) = order_hash(sent.id, &sent.body) else { return Ok(()) };
         let location = EntryLocation { shard: Shard { number: 0, fence: Fence::default() }, number, order };
-        let first = store.call(in_order.first_entries(queue, vec![order])).await?.pop().flatten();
+        let first = store.call(queue_store.first_entries(queue, vec![order])).await?.pop().flatten();
         if first.is_some_and(|first| first.listed.number == number) {
-            store.call(store.queue_store()?.finish_pooled(queue, vec![(location, Verdict::Done)])).await?;
+            store.call(queue_store.finish_pooled(queue, vec![(location, Verdict::Done)])).await?;
             // The delay of the ordering key belonged to this entry.
-            return store.call(in_order.wake(queue, Wake::Keys(vec![order]))).await.map(drop);
+            return store.call(queue_store.wake(queue, Wake::Keys(vec![order]))).await.map(drop);
         }
         if remaining.is_zero() {
-            store.call(store.queue_store()?.finish_pooled(queue, vec![(location, Verdict::Done)])).await?;
+            store.call(queue_store.finish_pooled(queue, vec![(location, Verdict::Done)])).await?;
         }
         // An entry that is due stays delayed until a worker reads the queue.
-        if self.is_still_waiting(in_order, sent).await? {
+        if self.is_still_waiting(sent).await? {
             let request =
                 EndDelayRequest { queue: queue.clone(), number, order, remaining, end: DelayEnd::Remove };
-            store.call(store.queue_store()?.end_delay(request)).await?;
+            store.call(queue_store.end_delay(request)).await?;
         }
         Ok(())
     }
 
     /// An embedded store would read all delayed entries in search of one that is gone.
-    async fn is_still_waiting(&self, in_order: &dyn InOrderQueue, sent: &Listed) -> Result<bool, StoreError> {
+    async fn is_still_waiting(&self, sent: &Listed) -> Result<bool, StoreError> {
+        let queue_store = self.shared.store.queue_store()?;
         let next =
-            in_order.__private_next_with_id(&self.shared.queue, sent.id, sent.number.saturating_sub(1));
+            queue_store.__private_next_with_id(&self.shared.queue, sent.id, sent.number.saturating_sub(1));
         Ok(self.shared.store.call(next).await?.is_some_and(|(next, _)| next.number == sent.number))
     }
 }

@@ -181,9 +181,9 @@ impl Poller {
             .cloned()
             .collect();
         let mut delays = Vec::new();
-        if let Some(in_order) = self.store.in_order().filter(|_| !queues.is_empty() && !is_slow) {
+        if let Some(queue_store) = self.store.queue().filter(|_| !queues.is_empty() && !is_slow) {
             // These times only save calls, so they must not hold back a pause for long.
-            let call = timeout(&*self.store.clock, POLL_INTERVAL, in_order.__private_next_due(&queues));
+            let call = timeout(&*self.store.clock, POLL_INTERVAL, queue_store.__private_next_due(&queues));
             delays = call.await.and_then(Result::ok).unwrap_or_default();
         }
         Ok(Snapshot { counts: counts.into(), next_due: queues.into_iter().zip(delays).collect() })

@@ -145,9 +145,8 @@ pub struct DeliveryPolicy {
     /// archived. Their age starts again when the key is released. The default is `true`.
     ///
     /// A message holds nothing if it has passed its deadline, or if an operator has cancelled it. The setting has no
-    /// effect on a destination with [independent addresses](Destination::max_per_address), on a store without an
-    /// [ordered queue](crate::store::queue::QueueStore::in_order), or in a process whose MQTT consumer has
-    /// `max_dead_letters`.
+    /// effect on a destination with [independent addresses](Destination::max_per_address), or in a process whose
+    /// MQTT consumer has `max_dead_letters`.
     pub dead_letter_holds_key: bool,
 }
 

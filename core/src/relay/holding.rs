@@ -12,7 +12,7 @@ use super::{RelayContext, Target};
 use crate::error::StoreError;
 use crate::operator::queues::outbox_holds::{hold_key, holding_dead_letter};
 use crate::store::LocalState;
-use crate::store::queue::{Entry, History, QueueStore, Taken, Verdict};
+use crate::store::queue::{Entry, History, Taken, Verdict};
 
 const MAX_CONCURRENT_WRITES: usize = 16;
 
@@ -20,7 +20,6 @@ const MAX_CONCURRENT_WRITES: usize = 16;
 pub(super) fn is_enabled(context: &RelayContext, target: &Target) -> bool {
     target.policy.dead_letter_holds_key
         && target.max_per_address.is_none()
-        && context.store.queue().and_then(QueueStore::in_order).is_some()
         && !context.store.local_state().is_some_and(LocalState::is_unattended)
 }
 

@@ -49,11 +49,7 @@ impl LeaseHolder {
     }
 
     /// Calls [`join_pool`](super::queue::QueueStore::join_pool) to join the pool or to stay in it.
-    pub(crate) async fn join_pool(
-        &self,
-        queue: &QueueName,
-        lease: Duration,
-    ) -> Result<Option<Counts>, StoreError> {
+    pub(crate) async fn join_pool(&self, queue: &QueueName, lease: Duration) -> Result<Counts, StoreError> {
         let store = self.store.clone();
         let token = self.token;
         let queue = queue.clone();

@@ -84,7 +84,7 @@ impl OriginalTable<'_> {
 
     /// Stores `payload` unless it is stored already, and returns whether an event may refer to it.
     pub(crate) async fn insert(&self, id: OriginalId, payload: &[u8]) -> Result<bool, StoreError> {
-        let Some(queue) = self.store.in_order() else { return Ok(false) };
+        let Some(queue) = self.store.queue() else { return Ok(false) };
         if let Some(is_usable) = self.touch(id).await? {
             return Ok(is_usable);
         }
@@ -134,7 +134,7 @@ impl OriginalTable<'_> {
 
     /// Returns the row of an original. Its body is the hash followed by the payload.
     async fn row(&self, order: u64) -> Result<Option<Listed>, StoreError> {
-        let queue = self.store.in_order().ok_or_else(super::no_queue_error)?;
+        let queue = self.store.queue_store()?;
         let first = self.store.call(queue.first_entries(&self.name, vec![order])).await?.pop();
         Ok(first.ok_or_else(super::missing_response)?.map(|first| first.listed))
     }
@@ -159,7 +159,7 @@ impl OriginalTable<'_> {
 
     /// Returns the order hashes of all originals.
     pub(crate) async fn orders(&self) -> Result<Vec<u64>, StoreError> {
-        let queue = self.store.in_order().ok_or_else(super::no_queue_error)?;
+        let queue = self.store.queue_store()?;
         let mut all = Vec::new();
         let mut after = None;
         loop {

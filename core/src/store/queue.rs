@@ -25,7 +25,6 @@ mod inspect;
 pub(crate) mod ordered;
 mod take;
 
-use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -54,13 +53,13 @@ pub(crate) const BODY_START_LEN: usize = 14 * 1024;
 /// A set of named, durable queues. A store provides it through [`DedupStore::queue`](crate::DedupStore::queue).
 ///
 /// Producers add entries with [`settle_with`](Self::settle_with), [`push`](Self::push) or [`accept`](Self::accept).
-/// Each queue is divided into shards, similar to Kafka partitions. A consumer, called a *holder*, leases shards with
-/// [`hold`](Self::hold), reads their entries with [`take`](Self::take), and reports the result for each entry with
-/// [`finish`](Self::finish).
+/// There are two ways to consume a queue:
 ///
-/// Jobs have no order, so their workers need no shards. If the store implements [`join_pool`](Self::join_pool),
-/// [`take_pooled`](Self::take_pooled) and [`finish_pooled`](Self::finish_pooled), they form a *pool* in which any
-/// worker takes the next due entry. Implement all three or none.
+/// - A relay uses *shards*, which are similar to Kafka partitions. As their *holder*, it leases shards with
+///   [`hold`](Self::hold), reads their entries with [`take`](Self::take), and reports the result for each entry with
+///   [`finish`](Self::finish).
+/// - Workers form a *pool*, in which any member takes the next due entry. They call [`join_pool`](Self::join_pool),
+///   [`take_in_order`](InOrderQueue::take_in_order) and [`finish_pooled`](Self::finish_pooled).
 ///
 /// # Contract
 ///
@@ -81,7 +80,7 @@ pub(crate) const BODY_START_LEN: usize = 14 * 1024;
 ///   token. With any other token, `take` returns nothing and `finish` changes nothing.
 /// - **Time.** All times are measured by the store's clock.
 #[async_trait]
-pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
+pub trait QueueStore: InOrderQueue {
     /// Works like [`settle_many`](crate::DedupStore::settle_many), and also applies the [`QueueChanges`] that
     /// accompany each request, in the same atomic write.
     ///
@@ -223,24 +222,14 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     /// chooses how many, but returns none only if there are none. Listing a million should take well under a second.
     ///
     /// With this method and [`read_dead_letters`](Self::read_dead_letters), the [operator](crate::operator) indexes
-    /// dead letters. A store that implements them MUST NOT reuse a number within a queue. The default returns `None`,
-    /// and every query then reads all dead letters.
+    /// dead letters, so a store MUST NOT reuse a number within a queue.
     ///
     /// # Errors
     /// Returns an error if the store failed.
-    async fn dead_letter_numbers(
-        &self,
-        queue: &QueueName,
-        from: u64,
-    ) -> Result<Option<Vec<u64>>, StoreError> {
-        let _ = (queue, from);
-        Ok(None)
-    }
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Vec<u64>, StoreError>;
 
     /// Returns one item for each of these numbers, in order: its dead letter, or `None` if there is none. The result
     /// ends early with the dead letter that takes its total size past [`MAX_BYTES`].
-    ///
-    /// Returns `None` if the store does not support this call, which is the default.
     ///
     /// # Errors
     /// Returns an error if the store failed.
@@ -248,10 +237,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         &self,
         queue: &QueueName,
         numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>, StoreError> {
-        let _ = (queue, numbers);
-        Ok(None)
-    }
+    ) -> Result<Vec<Option<Listed>>, StoreError>;
 
     /// Works like [`read_dead_letters`](Self::read_dead_letters), but may cut each body after 14 KiB. A store that runs
     /// in the worker's process does, so that a listing does not load whole payloads into the worker's memory.
@@ -260,7 +246,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         &self,
         queue: &QueueName,
         numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>, StoreError> {
+    ) -> Result<Vec<Option<Listed>>, StoreError> {
         self.read_dead_letters(queue, numbers).await
     }
 
@@ -275,7 +261,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Works like [`list`](Self::list) for waiting entries, and also returns how much of each entry's
-    /// [delay](Entry::delay) remains. The default returns no delays, so that operators see every entry as due.
+    /// [delay](Entry::delay) remains.
     ///
     /// # Errors
     /// Returns an error if the store failed.
@@ -284,9 +270,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         queue: &QueueName,
         after: Option<Bytes>,
         limit: usize,
-    ) -> Result<(Page, Vec<Duration>), StoreError> {
-        Ok((self.list(queue, ListKind::Waiting, after, limit).await?, Vec::new()))
-    }
+    ) -> Result<(Page, Vec<Duration>), StoreError>;
 
     /// Requeues ("resends") the dead letters with these numbers, and returns how many were found. They move to the
     /// end of the queue in the given order. They keep their IDs, but their history and age are reset.
@@ -311,10 +295,6 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
     ///
     /// Returns the statistics of the queue. A queue with a member counts as [held](Counts::is_held).
     ///
-    /// Returns `None` if the worker must use shards instead. The default always does. A store with pools does so
-    /// while the queue has a live [holder](Self::hold) whose token is not that of a member, such as a worker whose
-    /// store wrapper has no pools. The worker becomes a member nevertheless, and calls `hold` with the same token.
-    ///
     /// # Errors
     /// Returns an error if the store failed.
     async fn join_pool(
@@ -322,28 +302,7 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         worker: Token,
         queue: &QueueName,
         lease: Duration,
-    ) -> Result<Option<Counts>, StoreError> {
-        let _ = (worker, queue, lease);
-        Ok(None)
-    }
-
-    /// Works like [`take`](Self::take) on all shards, whoever holds them, so [`Take::shards`] is ignored. In addition:
-    ///
-    /// 1. It first ends the reservations of `worker` that are not in [`Take::skip`]. That is how entries are handed
-    ///    back, and a limit of zero does nothing else. Listing an entry in `skip` does not reserve it.
-    /// 2. It leaves out the entries that are reserved for other members.
-    /// 3. It reserves the returned entries for `worker`. Concurrent calls by members MUST NOT return the same entry.
-    ///
-    /// Ready entries are returned oldest first across all shards, even with a limit of one. Entries with the same
-    /// ordering key may go to different workers, and a ready entry MAY be returned although its key is blocked. The
-    /// fencing tokens in the returned locations have no meaning.
-    ///
-    /// # Errors
-    /// Returns an error if the store failed.
-    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch, StoreError> {
-        let _ = (worker, take);
-        Ok(TakenBatch::default())
-    }
+    ) -> Result<Counts, StoreError>;
 
     /// Works like [`finish`](Self::finish) without checking fencing tokens, and ends the reservations of these
     /// entries, whichever worker has them.
@@ -354,52 +313,34 @@ pub trait QueueStore: fmt::Debug + Send + Sync + 'static {
         &self,
         queue: &QueueName,
         verdicts: Vec<(EntryLocation, Verdict)>,
-    ) -> Result<(), StoreError> {
-        self.finish(queue, verdicts).await.map(drop)
-    }
-
-    /// Returns the calls that durable retries and ordered jobs need, or `None`, which is the default. A store that has
-    /// them must also have [pools](Self::join_pool).
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        None
-    }
+    ) -> Result<(), StoreError>;
 
     /// Makes a delayed entry due, removes it or dead-letters it, in one atomic write. An entry counts as delayed until
-    /// a `take` has made it ready, so `Some(true)` means that no consumer has read it.
+    /// a take has made it ready, so `true` means that no consumer has read it.
     ///
-    /// Returns `Some(false)`, and changes nothing, if no delayed entry has this number or the entry was
-    /// [accepted](Self::accept). Returns `None` if the store does not support this call, which is the default.
+    /// Returns `false`, and changes nothing, if no delayed entry has this number or the entry was
+    /// [accepted](Self::accept).
     ///
     /// # Errors
     /// Returns an error if the store failed.
-    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>, StoreError> {
-        let _ = request;
-        Ok(None)
-    }
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<bool, StoreError>;
 
     /// Cancels or reschedules an accepted entry, whether it is delayed, ready or blocked, and even if it has been
     /// taken. Decides with the function [`amend`], then changes the record and the entry in one atomic write.
     ///
-    /// Returns `Some(false)`, and changes nothing, if that function refuses or the queue has no accepted entry with
-    /// this ID. Returns `None` if the store does not support this call, which is the default.
+    /// It MUST find the entry even if the request has another order hash, and MUST make a blocked key due when it
+    /// removes or reschedules the key's first entry.
+    ///
+    /// Returns `false`, and changes nothing, if that function refuses or the queue has no accepted entry with this ID.
     ///
     /// # Errors
     /// Returns an error if the store failed.
-    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>, StoreError> {
-        let _ = request;
-        Ok(None)
-    }
+    async fn amend(&self, request: AmendRequest) -> Result<bool, StoreError>;
 
     /// Applies [`erase_outcome`](crate::claim::state::erase_outcome) to the record of `key`, atomically and durably,
     /// and returns its response. The key MUST have an outcome at every moment, or a duplicate would run.
     ///
-    /// The default returns `None`, and an erasure then reports the outcome as remaining.
-    ///
     /// # Errors
     /// Returns an error if the store failed. The call can be repeated.
-    // This is not in `DedupStore`, so that it also reaches a store whose wrapper was written without it.
-    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>, StoreError> {
-        let _ = (key, generation);
-        Ok(None)
-    }
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<bool, StoreError>;
 }

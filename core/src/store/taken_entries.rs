@@ -26,7 +26,6 @@ pub(crate) struct TakenEntries {
 
 #[derive(Debug, Default)]
 struct State {
-    is_pooled: bool,
     /// The entries in flight, by number.
     entries: BTreeMap<u64, Tracked>,
     last_serial: u64,
@@ -67,16 +66,6 @@ impl State {
 impl TakenEntries {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns whether the worker takes its entries from a pool rather than from shards.
-    pub(crate) fn is_pooled(&self) -> bool {
-        self.lock().is_pooled
-    }
-
-    /// Returns the previous value.
-    pub(crate) fn set_pooled(&self, is_pooled: bool) -> bool {
-        std::mem::replace(&mut self.lock().is_pooled, is_pooled)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -193,7 +182,7 @@ impl Ticket {
     /// Leaves the entry to the other workers of the pool until `until`, if that is possible.
     pub(crate) fn decline(&self, until: Duration) {
         let mut state = self.taken.lock();
-        if state.is_pooled && state.declined.len() < MAX_DECLINED {
+        if state.declined.len() < MAX_DECLINED {
             state.declined.insert(self.number, until);
         }
     }
@@ -206,7 +195,7 @@ impl Ticket {
     pub(crate) fn end(&self, is_finished: bool) {
         let mut state = self.taken.lock();
         if state.tracked(self).is_some() && (state.remove(self.number) || !is_finished) {
-            if !is_finished && state.is_pooled {
+            if !is_finished {
                 state.must_hand_back = true;
                 self.taken.poll_now.notify_one();
             }

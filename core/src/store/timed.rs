@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::DedupStore;
-use super::queue::{InOrderQueue, QueueStore};
+use super::queue::QueueStore;
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, timeout_error};
 
@@ -34,10 +34,6 @@ impl TimedStore {
     /// Returns the store's queue, or an error if the store has none.
     pub(crate) fn queue_store(&self) -> Result<&dyn QueueStore, StoreError> {
         self.store.queue().ok_or_else(super::no_queue_error)
-    }
-
-    pub(crate) fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        self.store.queue()?.in_order()
     }
 
     /// Awaits `call`, and reports a timeout as an unavailable store.

@@ -27,7 +27,6 @@ const MAX_MOVED: i64 = 1024;
 pub(super) struct Statements {
     join: String,
     move_due: String,
-    reserve: String,
     read: String,
     finish: String,
     unreserve: String,
@@ -41,7 +40,6 @@ impl Statements {
         Self {
             join: call("join", 4),
             move_due: preserve_commit_level(&call("move", 2)),
-            reserve: call("reserve", 5),
             read: call("read", 3),
             finish: preserve_commit_level(&call("finish", 8)),
             unreserve: call("unreserve", 2),
@@ -54,7 +52,7 @@ pub(super) async fn join(
     worker: Token,
     queue: &QueueName,
     lease: Duration,
-) -> Result<Option<Counts>> {
+) -> Result<Counts> {
     let sql = &store.inner.queue.pooled;
     let params: [Param<'_>; 4] = [
         (&QUEUE_VERSION, Type::INT4),
@@ -64,13 +62,12 @@ pub(super) async fn join(
     ];
     let decode = |row: &Row| {
         let is_held: bool = row.try_get(6).ok()?;
-        let needs_shards: bool = row.try_get(7).ok()?;
-        rows::counts(queue.clone(), is_held, row).map(|counts| (!needs_shards).then_some(counts))
+        rows::counts(queue.clone(), is_held, row)
     };
     store.query_queue(&sql.join, &params).await?.first().and_then(decode).ok_or_else(unexpected_response)
 }
 
-/// The arguments of a take, with or without order.
+/// The arguments of a take.
 pub(super) struct TakeArguments<'a> {
     worker: &'a [u8],
     queue: &'a str,
@@ -130,13 +127,6 @@ impl<'a> TakeArguments<'a> {
         let rows = store.query_queue(&store.inner.queue.pooled.read, &params).await?;
         Ok(TakenBatch { more, ..rows::taken_batch(&rows).ok_or_else(unexpected_response)? })
     }
-}
-
-pub(super) async fn take(store: &PostgresStore, worker: Token, take: &Take) -> Result<TakenBatch> {
-    let arguments = TakeArguments::new(&worker, take);
-    let reserved =
-        arguments.reserve(store, &store.inner.queue.pooled.reserve, &arguments.reserve_params()).await?;
-    arguments.read(store, &reserved).await
 }
 
 pub(super) async fn finish(

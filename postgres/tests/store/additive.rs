@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::collections::HashSet;
 
-use einmal::store::queue::QueueStore;
+use einmal::store::queue::{InOrderQueue, QueueStore};
 use einmal::{DedupStore, DedupStoreExt, StoreErrorKind};
 use einmal_postgres::{
     PostgresConfig, PostgresStore, additive_migrations, migrate, migrations, queue_migrations,
@@ -61,7 +61,7 @@ async fn use_steps(database: &Database, store: &PostgresStore) {
     database.run("UPDATE einmal.records SET expires_at = 0, look_at = 0").await;
     assert_eq!(store.purge_expired(10).await.unwrap().removed, 1);
     take_in_pool_and_cancel(store).await;
-    assert_eq!(store.in_order().unwrap().count_blocked_keys(&crate::queue::name()).await.unwrap(), 0);
+    assert_eq!(store.count_blocked_keys(&crate::queue::name()).await.unwrap(), 0);
 }
 
 /// Returns the address of `database` behind `pooler`.
@@ -122,7 +122,7 @@ async fn schema_from_the_published_sql_is_accepted_for_a_worker_and_a_read_only_
     let store = PostgresStore::connect(operator).await.unwrap();
     assert!(store.read_only_reason().is_some());
     store.look().await.unwrap();
-    store.in_order().unwrap().count_blocked_keys(&crate::queue::name()).await.unwrap();
+    store.count_blocked_keys(&crate::queue::name()).await.unwrap();
 }
 
 #[tokio::test]

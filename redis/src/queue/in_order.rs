@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::claim::Token;
+use einmal::claim::{Fence, Token};
 use einmal::store::queue::{
     BlockedKeysPage, Entry, EntryId, FirstEntry, Handover, HandoverKind, HandoverResponse, InOrderQueue,
-    Listed, MAX_BYTES, QueueName, Take, TakenBatch, Wake,
+    Listed, MAX_BYTES, QueueName, Shard, Take, TakenBatch, Wake,
 };
 
 use super::reply::ReplyReader;
-use super::{accept_argument, bytes, encode_history, entry_arguments, number, text};
+use super::{accept_argument, bytes, encode_history, entry_arguments, number, take_arguments, text};
 use crate::batch::StoreResult;
 use crate::client::error::CallError;
 use crate::scripts::{
@@ -81,7 +81,9 @@ impl InOrderQueue for RedisStore {
     }
 
     async fn take_in_order(&self, worker: Token, take: Take) -> StoreResult<TakenBatch> {
-        self.take_and_reserve(&TAKE_IN_ORDER, worker, &take).await
+        let arguments = [bytes(worker.as_bytes())].into_iter().chain(take_arguments(&take)).collect();
+        let unfenced = |number| Some(Shard { number, fence: Fence::new(0) });
+        self.run_script(&TAKE_IN_ORDER, arguments, true, |reader| reader.taken_batch(unfenced)).await
     }
 
     async fn blocked_keys(

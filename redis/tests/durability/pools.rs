@@ -44,14 +44,14 @@ fn up_to(limit: usize) -> Take {
 }
 
 async fn join_and_take(store: &RedisStore) -> Vec<Taken> {
-    store.join_pool(WORKER, &queue(), HOUR).await.unwrap().unwrap();
-    store.take_pooled(WORKER, up_to(10)).await.unwrap().entries
+    store.join_pool(WORKER, &queue(), HOUR).await.unwrap();
+    store.take_in_order(WORKER, up_to(10)).await.unwrap().entries
 }
 
 async fn amend(store: &RedisStore, id: &str, amendment: Amendment) {
     let AcceptRequest { key, entry, .. } = accept_request(id);
     let request = AmendRequest { key, queue: entry.queue, id: entry.id, order: entry.order, amendment };
-    assert_eq!(store.amend(request).await.unwrap(), Some(true), "{id}");
+    assert!(store.amend(request).await.unwrap(), "{id}");
 }
 
 /// Calls every script for pools and amendments, on an empty queue.
@@ -71,7 +71,7 @@ async fn pooled_take_waits_for_the_sync_of_its_entries(program: &Path) {
     let accepted = tokio::spawn(async move { producer.accept(vec![accept_request("a")]).await });
     assert!(node.blocks(&accepted, 1).await);
     // Without a membership, no reservation is stored, whose write would also wait for the sync.
-    let taken = tokio::spawn(async move { worker.take_pooled(WORKER, up_to(1)).await.unwrap().entries });
+    let taken = tokio::spawn(async move { worker.take_in_order(WORKER, up_to(1)).await.unwrap().entries });
     assert!(node.blocks(&taken, 2).await);
     node.resume_syncs().await;
     assert_eq!(taken.await.unwrap().len(), 1);

@@ -98,14 +98,6 @@ macro_rules! suites {
                 },
                 without = [key_counts]
             );
-            einmal_testkit::in_order_conformance!(
-                if let Some(harness) = RedisHarness::new($flavour) {
-                    harness
-                } else {
-                    return;
-                },
-                without = [key_counts]
-            );
             einmal_testkit::steps_conformance!(
                 if let Some(harness) = RedisHarness::new($flavour) {
                     harness

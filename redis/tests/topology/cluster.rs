@@ -143,9 +143,9 @@ fn one_node_placement_supports_pools_and_rescheduling() {
             .amend(AmendRequest { key: key("a"), queue: queue.clone(), id, order, amendment })
             .await
             .unwrap();
-        store.join_pool(worker, &queue, hour).await.unwrap().unwrap();
+        store.join_pool(worker, &queue, hour).await.unwrap();
         let take = Take { queue: queue.clone(), shards: Vec::new(), skip: Vec::new(), limit: 1, bytes: 1 };
-        let location = store.take_pooled(worker, take).await.unwrap().entries[0].place;
+        let location = store.take_in_order(worker, take).await.unwrap().entries[0].place;
         store.finish_pooled(&queue, vec![(location, Verdict::Done)]).await.unwrap();
         assert_eq!(store.look().await.unwrap(), []);
     });

@@ -121,11 +121,6 @@ macro_rules! __conformance_unless {
     ([step_wall $($rest:ident)*] [step_wall] $item:item) => {};
     ([hold_sync $($rest:ident)*] [hold_sync] $item:item) => {};
     ([damage $($rest:ident)*] [damage] $item:item) => {};
-    ([pools $($rest:ident)*] [pools] $item:item) => {};
-    ([amend $($rest:ident)*] [amend] $item:item) => {};
-    ([end_delay $($rest:ident)*] [end_delay] $item:item) => {};
-    ([list_waiting $($rest:ident)*] [list_waiting] $item:item) => {};
-    ([dead_letter_numbers $($rest:ident)*] [dead_letter_numbers] $item:item) => {};
     ([$other:ident $($rest:ident)*] [$need:ident] $item:item) => {
         $crate::__conformance_unless! { [$($rest)*] [$need] $item }
     };

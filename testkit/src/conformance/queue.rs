@@ -32,8 +32,7 @@ use super::fixture::Fixture;
 /// Generates a test for each case of the [queue suite](mod@crate::conformance::queue). It is used like
 /// [`conformance!`](crate::conformance!).
 ///
-/// `without` can list `key_counts`, `pools`, and these methods of [`QueueStore`]: `amend`, `end_delay`,
-/// `list_waiting` and `dead_letter_numbers`. A store without `erase_outcome` passes its cases without listing it.
+/// `without` can list `key_counts`.
 #[macro_export]
 macro_rules! queue_conformance {
     ([$harness:expr] $($group:ident::$case:ident,)+) => {
@@ -60,7 +59,7 @@ macro_rules! queue_conformance {
             shards::due_flag_reports_available_work,
             dead::dead_letter_retains_the_message_and_unblocks_its_key,
             dead::dead_letters_are_resent_or_discarded,
-            dead::dead_letters_are_listed_and_read_by_number [dead_letter_numbers],
+            dead::dead_letters_are_listed_and_read_by_number,
             dead::queue_listing_is_paginated,
             accept::accepted_key_has_one_entry,
             accept::accepted_key_does_not_expire,
@@ -69,33 +68,21 @@ macro_rules! queue_conformance {
             accept::redrive_reopens_only_the_failed_generation,
             accept::concurrent_accepts_of_a_key_create_one_entry,
             accept::notes_live_as_long_as_their_entry,
-            amend::cancelled_entry_is_removed_in_any_state [amend],
-            amend::waiting_entries_are_listed_with_their_delays [list_waiting],
-            amend::rescheduled_entry_is_due_at_its_new_time [amend],
-            amend::only_waiting_work_is_amended [amend],
-            delay::only_a_delayed_entry_without_a_key_has_its_delay_ended [end_delay],
-            delay::operator_cancels_and_hurries_outbox_messages [end_delay],
-            delay::operator_cancels_and_hurries_jobs [end_delay],
+            amend::cancelled_entry_is_removed_in_any_state,
+            amend::waiting_entries_are_listed_with_their_delays,
+            amend::rescheduled_entry_is_due_at_its_new_time,
+            amend::only_waiting_work_is_amended,
+            delay::only_a_delayed_entry_without_a_key_has_its_delay_ended,
+            delay::operator_cancels_and_hurries_outbox_messages,
+            delay::operator_cancels_and_hurries_jobs,
             erase::erasing_removes_only_the_content_of_an_outcome,
             erase::erasing_spares_unfinished_and_later_records,
             erase::duplicate_does_not_run_during_an_erasure,
-            pool::members_take_the_oldest_entry_and_hand_it_back [pools],
-            pool::concurrent_members_get_different_entries [pools],
-            pool::reservations_end_with_the_membership [pools],
-            pool::pooled_entries_are_finished_without_shards [pools],
-            pool::pool_gives_way_to_a_holder_of_an_earlier_version [pools],
+            pool::members_take_the_oldest_entry_and_hand_it_back,
+            pool::concurrent_members_get_different_entries,
+            pool::reservations_end_with_the_membership,
+            pool::pooled_entries_are_finished_without_shards,
             model::any_sequence_of_calls_keeps_order_and_counts,
-        }
-    };
-}
-
-/// Generates the tests for a queue that has [`QueueStore::in_order`], which durable retries need. It is used like
-/// [`queue_conformance!`](crate::queue_conformance!), and `without` can list `key_counts` and `amend`.
-#[macro_export]
-macro_rules! in_order_conformance {
-    ($harness:expr $(, without = [$($missing:ident),* $(,)?])? $(,)?) => {
-        $crate::__conformance_tests! {
-            [$harness; queue omitted_in_order_cases_do_not_apply [$($($missing)*)?]]
             handover::handed_over_message_is_accepted_once,
             handover::refused_handover_is_not_overtaken,
             handover::finished_or_conflicting_message_holds_no_key,
@@ -116,10 +103,10 @@ macro_rules! in_order_conformance {
             in_order::due_keys_share_a_take_with_ready_entries,
             in_order::entry_can_wait_before_its_predecessor_is_removed,
             in_order::order_survives_a_crash,
-            in_order::order_holds_after_an_unordered_take,
+            in_order::order_holds_after_a_take_from_shards,
             in_order::concurrent_workers_keep_the_order_of_each_key,
             races::racing_producers_and_workers_keep_the_order,
-            in_order::amending_the_first_entry_makes_its_key_due [amend],
+            in_order::amending_the_first_entry_makes_its_key_due,
         }
     };
 }

@@ -24,12 +24,6 @@ impl<S: DedupStore> FaultyStore<S> {
             .queue()
             .ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "the wrapped store has no queue"))
     }
-
-    fn inner_in_order(&self) -> Result<&dyn InOrderQueue> {
-        self.inner_queue()?.in_order().ok_or_else(|| {
-            StoreError::new(StoreErrorKind::Misuse, "the wrapped store does not implement `InOrderQueue`")
-        })
-    }
 }
 
 #[async_trait]
@@ -98,15 +92,11 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         self.faults.inject(Method::Get, self.inner_queue()?.list(queue, kind, after, limit)).await
     }
 
-    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {
         self.faults.inject(Method::Get, self.inner_queue()?.dead_letter_numbers(queue, from)).await
     }
 
-    async fn read_dead_letters(
-        &self,
-        queue: &QueueName,
-        numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>> {
+    async fn read_dead_letters(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<Vec<Option<Listed>>> {
         self.faults.inject(Method::Get, self.inner_queue()?.read_dead_letters(queue, numbers)).await
     }
 
@@ -127,32 +117,23 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
         self.faults.inject(Method::SettleMany, self.inner_queue()?.discard(queue, numbers)).await
     }
 
-    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Counts> {
         self.faults.inject(Method::Get, self.inner_queue()?.join_pool(worker, queue, lease)).await
-    }
-
-    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.faults.inject(Method::Get, self.inner_queue()?.take_pooled(worker, take)).await
     }
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         self.faults.inject(Method::SettleMany, self.inner_queue()?.finish_pooled(queue, verdicts)).await
     }
 
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        self.inner.queue()?.in_order()?;
-        Some(self)
-    }
-
-    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<bool> {
         self.faults.inject(Method::SettleMany, self.inner_queue()?.end_delay(request)).await
     }
 
-    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<bool> {
         self.faults.inject(Method::SettleMany, self.inner_queue()?.erase_outcome(key, generation)).await
     }
 
-    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
+    async fn amend(&self, request: AmendRequest) -> Result<bool> {
         self.faults.inject(Method::SettleMany, self.inner_queue()?.amend(request)).await
     }
 }
@@ -160,11 +141,11 @@ impl<S: DedupStore> QueueStore for FaultyStore<S> {
 #[async_trait]
 impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
     async fn hand_over(&self, requests: Vec<Handover>) -> Result<Vec<HandoverResponse>> {
-        self.faults.inject(Method::SettleMany, self.inner_in_order()?.hand_over(requests)).await
+        self.faults.inject(Method::SettleMany, self.inner_queue()?.hand_over(requests)).await
     }
 
     async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.faults.inject(Method::Get, self.inner_in_order()?.take_in_order(worker, take)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.take_in_order(worker, take)).await
     }
 
     async fn blocked_keys(
@@ -173,19 +154,19 @@ impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
         after: Option<u64>,
         limit: usize,
     ) -> Result<BlockedKeysPage> {
-        self.faults.inject(Method::Get, self.inner_in_order()?.blocked_keys(queue, after, limit)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.blocked_keys(queue, after, limit)).await
     }
 
     async fn first_entries(&self, queue: &QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>> {
-        self.faults.inject(Method::Get, self.inner_in_order()?.first_entries(queue, orders)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.first_entries(queue, orders)).await
     }
 
     async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
-        self.faults.inject(Method::Get, self.inner_in_order()?.count_blocked_keys(queue)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.count_blocked_keys(queue)).await
     }
 
     async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
-        self.faults.inject(Method::Get, self.inner_in_order()?.__private_next_due(queues)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.__private_next_due(queues)).await
     }
 
     async fn __private_next_with_id(
@@ -194,14 +175,14 @@ impl<S: DedupStore> InOrderQueue for FaultyStore<S> {
         id: EntryId,
         after: u64,
     ) -> Result<Option<(Listed, Duration)>> {
-        self.faults.inject(Method::Get, self.inner_in_order()?.__private_next_with_id(queue, id, after)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.__private_next_with_id(queue, id, after)).await
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
-        self.faults.inject(Method::Get, self.inner_in_order()?.prioritize(queue, orders)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.prioritize(queue, orders)).await
     }
 
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
-        self.faults.inject(Method::Get, self.inner_in_order()?.wake(queue, keys)).await
+        self.faults.inject(Method::Get, self.inner_queue()?.wake(queue, keys)).await
     }
 }

@@ -9,7 +9,6 @@ einmal_testkit::queue_conformance!(
     embedded::Embedded::<einmal::store::fjall::Fjall>::default(),
     without = []
 );
-einmal_testkit::in_order_conformance!(embedded::Embedded::<einmal::store::fjall::Fjall>::default());
 einmal_testkit::steps_conformance!(
     embedded::Embedded::<einmal::store::fjall::Fjall>::default(),
     without = [sharing]

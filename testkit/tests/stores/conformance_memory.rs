@@ -56,7 +56,6 @@ mod typed {
         without = [durability, sharing, hold_sync, damage]
     );
     einmal_testkit::queue_conformance!(Memory::new(|store| store), without = []);
-    einmal_testkit::in_order_conformance!(Memory::new(|store| store));
     einmal_testkit::steps_conformance!(Memory::new(|store| store), without = [durability, sharing]);
 }
 
@@ -77,6 +76,5 @@ mod wrapped {
         without = [durability, sharing, hold_sync, damage]
     );
     einmal_testkit::queue_conformance!(Memory::new(FaultyStore::new), without = []);
-    einmal_testkit::in_order_conformance!(Memory::new(FaultyStore::new));
     einmal_testkit::steps_conformance!(Memory::new(FaultyStore::new), without = [durability, sharing]);
 }

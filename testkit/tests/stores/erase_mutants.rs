@@ -1,18 +1,11 @@
-//! Mutation tests for the cases of `erase_outcome`: each deliberate bug must fail its case, and a store without the
-//! method must pass them all.
+//! Mutation tests for the cases of `erase_outcome`: each deliberate bug must fail its case.
 
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
-use einmal::claim::{ClaimAnswer, ClaimRequest, Fence, SettleAnswer, SettleRequest, Token};
-use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
-    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
-};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Fence, Token};
 use einmal::{DedupKey, DedupStore, DedupStoreExt, MemoryConfig, MemoryStore, Policy, StoreError};
 use einmal_test_support::hooks::{Hooked, Hooks};
-use einmal_testkit::__private::applies;
 use einmal_testkit::ManualClock;
 use einmal_testkit::conformance::queue::erase;
 use einmal_testkit::conformance::{Bounds, Harness};
@@ -21,19 +14,9 @@ type Result<T> = std::result::Result<T, StoreError>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Erasure {
-    Unsupported,
     OnlyReportsSuccess,
     IgnoresTheGeneration,
     ForgetsAndCompletesAgain,
-}
-
-/// A case that does not apply would fail the generated test of a store whose `without` was written for 0.1.4.
-#[tokio::test]
-async fn store_without_erase_outcome_passes_without_declaring_it() {
-    let store = || Mutant::new(Erasure::Unsupported);
-    assert!(applies(Box::pin(erase::erasing_removes_only_the_content_of_an_outcome(&store()))).await);
-    assert!(applies(Box::pin(erase::erasing_spares_unfinished_and_later_records(&store()))).await);
-    assert!(applies(Box::pin(erase::duplicate_does_not_run_during_an_erasure(&store()))).await);
 }
 
 #[tokio::test]
@@ -68,17 +51,12 @@ impl Mutant {
         Self { erasure, inner: MemoryStore::new(MemoryConfig::default(), clock.shared()), clock }
     }
 
-    fn correct(&self) -> &dyn QueueStore {
-        self.inner.queue().unwrap()
-    }
-
-    async fn erase(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+    async fn erase(&self, key: &DedupKey, generation: Fence) -> Result<bool> {
         match self.erasure {
-            Erasure::Unsupported => Ok(None),
-            Erasure::OnlyReportsSuccess => Ok(Some(true)),
+            Erasure::OnlyReportsSuccess => Ok(true),
             Erasure::IgnoresTheGeneration => {
                 let current = self.inner.get(key).await?.map_or(generation, |record| record.generation);
-                self.correct().erase_outcome(key, current).await
+                self.wrapped_queue().erase_outcome(key, current).await
             }
             Erasure::ForgetsAndCompletesAgain => {
                 let _ = self.inner.forget(key).await?;
@@ -94,7 +72,7 @@ impl Mutant {
                 if let ClaimAnswer::Acquired(claim) = self.inner.claim(request).await? {
                     let _ = self.inner.complete(&claim, None).await?;
                 }
-                Ok(Some(true))
+                Ok(true)
             }
         }
     }
@@ -113,44 +91,17 @@ impl Harness for Mutant {
     }
 }
 
+#[async_trait]
 impl Hooks for Mutant {
     fn wrapped(&self) -> &dyn DedupStore {
         &self.inner
     }
 
-    fn queue(&self) -> Option<&dyn QueueStore> {
-        Some(self)
+    fn hooks_queue(&self) -> bool {
+        true
     }
-}
 
-/// Implements `QueueStore` with the mutant's erasure, and forwards the required methods.
-macro_rules! forward {
-    ($($method:ident($($argument:ident: $type:ty),*) -> $output:ty;)+) => {
-        #[async_trait]
-        impl QueueStore for Mutant {
-            async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
-                self.erase(key, generation).await
-            }
-
-            $(async fn $method(&self, $($argument: $type),*) -> $output {
-                self.correct().$method($($argument),*).await
-            })+
-        }
-    };
-}
-
-forward! {
-    settle_with(requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>>;
-    push(entries: Vec<Entry>) -> Result<()>;
-    accept(requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>>;
-    hold(holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>>;
-    release(holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()>;
-    take(take: Take) -> Result<TakenBatch>;
-    finish(queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>>;
-    note(id: EntryId, request: NoteRequest) -> Result<Option<Progress>>;
-    bury(entry: Entry, reason: String, history: History) -> Result<()>;
-    look() -> Result<Vec<Counts>>;
-    list(queue: &QueueName, kind: ListKind, after: Option<Bytes>, limit: usize) -> Result<Page>;
-    resend(queue: &QueueName, numbers: Vec<u64>) -> Result<u64>;
-    discard(queue: &QueueName, numbers: Vec<u64>) -> Result<u64>;
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<bool> {
+        self.erase(key, generation).await
+    }
 }

@@ -20,7 +20,7 @@ fn name() -> QueueName {
 }
 
 fn in_order(store: &dyn DedupStore) -> &dyn InOrderQueue {
-    store.queue().unwrap().in_order().unwrap()
+    store.queue().unwrap()
 }
 
 fn retry(order: u64, id: u64) -> Handover {

@@ -1,6 +1,8 @@
 //! The counterpart of the service in `rolling_upgrade.rs`, which `upgrade.sh` builds with the code of the last release.
 //! It shuts down when its standard input is closed.
 
+mod socket;
+
 use anyhow::{Result, bail};
 use einmal_app::postgres::PostgresTx;
 use einmal_app::{Json, Kafka, Service, handler, store};
@@ -10,15 +12,29 @@ async fn book(Json(number): Json<i32>, tx: &mut PostgresTx) -> Result<()> {
     Ok(())
 }
 
+async fn input_closed() {
+    let _ = tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await;
+}
+
 #[tokio::main]
 async fn main() -> Result<()> {
-    let args: Vec<_> = std::env::args().collect();
-    let [_, postgres, brokers, topic] = &args[..] else {
-        bail!("usage: released-upgrade POSTGRES BROKERS TOPIC")
-    };
+    let args: Vec<_> = std::env::args().skip(1).collect();
+    match &args[..] {
+        [postgres, brokers, topic] => consume(postgres, brokers, topic).await?,
+        [side, directory] if side == "operate" => socket::operate(directory.as_ref()).await,
+        [side, directory] if side == "open" => {
+            let _store = socket::open(directory.as_ref()).await;
+            println!("open");
+            input_closed().await;
+        }
+        _ => bail!("usage: released-upgrade POSTGRES BROKERS TOPIC | open DIRECTORY | operate DIRECTORY"),
+    }
+    Ok(())
+}
+
+async fn consume(postgres: &str, brokers: &str, topic: &str) -> Result<()> {
     let consumer = Kafka::from_vars([("KAFKA_BROKERS", brokers)])?.subscribe(topic, topic).order_by_key();
-    let closed = tokio::task::spawn_blocking(|| std::io::stdin().lines().count());
     let service = Service::builder(store::postgres(postgres).await?).consume(consumer, handler(book));
-    service.run_until(async { drop(closed.await) }).await?;
+    service.run_until(input_closed()).await?;
     Ok(())
 }

@@ -7,10 +7,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use einmal::claim::{
-    Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
+    Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
+    Token,
 };
 use einmal::store::LocalState;
-use einmal::store::queue::{QueueChanges, QueueStore};
+use einmal::store::queue::{
+    AcceptAnswer, AcceptRequest, AmendRequest, BlockedKeysPage, Counts, EndDelayRequest, Entry, EntryId,
+    EntryLocation, FirstEntry, Handover, HandoverResponse, History, InOrderQueue, ListKind, Listed,
+    NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch,
+    Verdict, Wake,
+};
 use einmal::store::steps::StepStore;
 use einmal::{Capabilities, DedupKey, DedupStore, Purged, Stats, StoreError, TransactionalStore, TxAnswer};
 use futures_util::future::BoxFuture;
@@ -65,6 +71,15 @@ pub trait Hooks: Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the store has the wrapped store's queue, with calls that go through these hooks.
+    fn hooks_queue(&self) -> bool {
+        false
+    }
+
+    fn wrapped_queue(&self) -> &dyn QueueStore {
+        self.wrapped().queue().unwrap()
+    }
+
     fn steps(&self) -> Option<&dyn StepStore> {
         None
     }
@@ -81,6 +96,19 @@ pub trait Hooks: Debug + Send + Sync + 'static {
         purge_expired(limit: usize) -> Result<Purged>;
         stats() -> Result<Stats>;
     }
+
+    forward! {
+        Self::wrapped_queue:
+        accept(requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>>;
+        hold(holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>>;
+        join_pool<'q>(worker: Token, queue: &'q QueueName, lease: Duration) -> Result<Counts>;
+        bury(entry: Entry, reason: String, history: History) -> Result<()>;
+        list<'q>(queue: &'q QueueName, kind: ListKind, after: Option<Bytes>, limit: usize) -> Result<Page>;
+        read_dead_letters<'q>(queue: &'q QueueName, numbers: Vec<u64>) -> Result<Vec<Option<Listed>>>;
+        discard<'q>(queue: &'q QueueName, numbers: Vec<u64>) -> Result<u64>;
+        erase_outcome<'key>(key: &'key DedupKey, generation: Fence) -> Result<bool>;
+        take_in_order(worker: Token, take: Take) -> Result<TakenBatch>;
+    }
 }
 
 #[async_trait]
@@ -94,7 +122,7 @@ impl<H: Hooks> DedupStore for Hooked<H> {
     }
 
     fn queue(&self) -> Option<&dyn QueueStore> {
-        self.0.queue()
+        if self.hooks_queue() { Some(self) } else { self.0.queue() }
     }
 
     fn steps(&self) -> Option<&dyn StepStore> {
@@ -119,6 +147,54 @@ impl<H: Hooks> DedupStore for Hooked<H> {
         forget<'key>(key: &'key DedupKey) -> Result<ForgetAnswer>;
         force<'key>(key: &'key DedupKey, retention: Duration) -> Result<ForceAnswer>;
         expired_claims(limit: usize) -> Result<Vec<(DedupKey, Record)>>;
+    }
+}
+
+impl<H: Hooks> QueueStore for Hooked<H> {
+    forward! {
+        Self::deref:
+        accept(requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>>;
+        hold(holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>>;
+        join_pool<'q>(worker: Token, queue: &'q QueueName, lease: Duration) -> Result<Counts>;
+        bury(entry: Entry, reason: String, history: History) -> Result<()>;
+        list<'q>(queue: &'q QueueName, kind: ListKind, after: Option<Bytes>, limit: usize) -> Result<Page>;
+        read_dead_letters<'q>(queue: &'q QueueName, numbers: Vec<u64>) -> Result<Vec<Option<Listed>>>;
+        discard<'q>(queue: &'q QueueName, numbers: Vec<u64>) -> Result<u64>;
+        erase_outcome<'key>(key: &'key DedupKey, generation: Fence) -> Result<bool>;
+    }
+
+    forward! {
+        H::wrapped_queue:
+        settle_with(requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>>;
+        push(entries: Vec<Entry>) -> Result<()>;
+        release<'q>(holder: Token, queue: &'q QueueName, shards: Option<Vec<u32>>) -> Result<()>;
+        take(take: Take) -> Result<TakenBatch>;
+        finish<'q>(queue: &'q QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>>;
+        finish_pooled<'q>(queue: &'q QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()>;
+        note(id: EntryId, request: NoteRequest) -> Result<Option<Progress>>;
+        look() -> Result<Vec<Counts>>;
+        list_waiting<'q>(queue: &'q QueueName, after: Option<Bytes>, limit: usize) -> Result<(Page, Vec<Duration>)>;
+        dead_letter_numbers<'q>(queue: &'q QueueName, from: u64) -> Result<Vec<u64>>;
+        resend<'q>(queue: &'q QueueName, numbers: Vec<u64>) -> Result<u64>;
+        end_delay(request: EndDelayRequest) -> Result<bool>;
+        amend(request: AmendRequest) -> Result<bool>;
+    }
+}
+
+impl<H: Hooks> InOrderQueue for Hooked<H> {
+    forward! {
+        Self::deref:
+        take_in_order(worker: Token, take: Take) -> Result<TakenBatch>;
+    }
+
+    forward! {
+        H::wrapped_queue:
+        hand_over(requests: Vec<Handover>) -> Result<Vec<HandoverResponse>>;
+        blocked_keys<'q>(queue: &'q QueueName, after: Option<u64>, limit: usize) -> Result<BlockedKeysPage>;
+        count_blocked_keys<'q>(queue: &'q QueueName) -> Result<u64>;
+        first_entries<'q>(queue: &'q QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>>;
+        wake<'q>(queue: &'q QueueName, keys: Wake) -> Result<u64>;
+        prioritize<'q>(queue: &'q QueueName, orders: Vec<u64>) -> Result<()>;
     }
 }
 

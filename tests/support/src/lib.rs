@@ -40,7 +40,6 @@ pub mod requests;
 pub mod sequences;
 #[cfg(feature = "app")]
 pub mod service;
-pub mod shard_only;
 pub mod step_database;
 pub mod wide_numbers;
 #[cfg(feature = "worker")]

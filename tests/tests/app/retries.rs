@@ -71,7 +71,7 @@ pub(crate) async fn redis_with_everysec() -> Option<((Server, tempfile::TempDir)
 async fn wake(store: &impl DedupStore) {
     let queues = store.queue().unwrap();
     for counts in queues.look().await.unwrap() {
-        queues.in_order().unwrap().wake(&counts.queue, Wake::Soonest(1000)).await.unwrap();
+        queues.wake(&counts.queue, Wake::Soonest(1000)).await.unwrap();
     }
 }
 

@@ -13,8 +13,6 @@ use einmal_services::postgres::drop_schema_sql;
 use einmal_services::redis::{Flavour, Server};
 use einmal_services::wait::{until, until_async};
 use einmal_services::{Service, address_or_skip};
-use einmal_test_support::hooks::Hooked;
-use einmal_test_support::shard_only::ShardOnly;
 use einmal_tests::running::WAIT_TIMEOUT;
 use einmal_tests::shared_store::LEASE;
 use tokio::sync::RwLock;
@@ -47,11 +45,7 @@ macro_rules! on_postgres_and_redis {
     )+};
 }
 
-on_postgres_and_redis!(
-    jobs_are_shared_evenly_among_3_7_and_40_workers,
-    jobs_run_once_while_a_shard_only_worker_joins_and_leaves,
-    killed_workers_lose_no_job,
-);
+on_postgres_and_redis!(jobs_are_shared_evenly_among_3_7_and_40_workers, killed_workers_lose_no_job,);
 
 pub(crate) async fn on_postgres(test: impl AsyncFnOnce(&Fixture)) {
     let Some(address) = address_or_skip(Service::Postgres, std::thread::current().name().unwrap()) else {
@@ -180,37 +174,6 @@ async fn jobs_are_shared_evenly_among_3_7_and_40_workers(fixture: &Fixture) {
         }
     }
     stop(workers).await;
-}
-
-async fn jobs_run_once_while_a_shard_only_worker_joins_and_leaves(fixture: &Fixture) {
-    let new = vec![fixture.start(0, &fixture.connect().await), fixture.start(1, &fixture.connect().await)];
-    fixture.assert_all_slots_are_used(2).await;
-
-    // It joins while the pool has jobs in flight and a backlog.
-    let (closed, before) = (fixture.gate.write().await, fixture.runs().len());
-    fixture.enqueue(100).await;
-    until("a busy pool", WAIT_TIMEOUT, || fixture.runs().len() == before + 2 * SLOTS).await;
-    let shard_only: Store = Arc::new(Hooked(ShardOnly(fixture.connect().await)));
-    let old = fixture.start(2, &shard_only);
-    until("a job on the shard-only worker", WAIT_TIMEOUT, || fixture.runs().contains(&2)).await;
-    drop(closed);
-    until_async("a batch that all workers share", WAIT_TIMEOUT, async || {
-        fixture.until_empty().await;
-        let before = fixture.runs().len();
-        fixture.enqueue(50).await;
-        fixture.until_empty().await;
-        (0..3).all(|worker| fixture.runs()[before..].contains(&worker))
-    })
-    .await;
-
-    fixture.enqueue(100).await;
-    stop(vec![old]).await;
-    fixture.until_empty().await;
-    for _ in 0..3 {
-        fixture.assert_all_slots_are_used(2).await;
-    }
-    stop(new).await;
-    assert_eq!(fixture.runs().len(), fixture.enqueued.load(Ordering::Relaxed));
 }
 
 /// The body of a child process, whose handlers hang after twenty jobs.

@@ -76,7 +76,7 @@ impl Operator {
             let response = self.call(self.store.forget(&key)).await?;
             Some(matches!(response, ForgetAnswer::Forgotten | ForgetAnswer::Absent))
         } else if let Some(queue) = self.store.queue() {
-            self.call(queue.erase_outcome(&key, record.generation)).await?
+            Some(self.call(queue.erase_outcome(&key, record.generation)).await?)
         } else {
             None
         };

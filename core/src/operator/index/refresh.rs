@@ -13,7 +13,7 @@ use super::segment::{SEGMENT_LEN, Segment, SegmentBuilder};
 use super::view::{Slot, View, locate};
 use crate::error::StoreError;
 use crate::operator::{Operator, Progress, Task};
-use crate::store::queue::{Counts, History, ListKind, Listed, QueueName};
+use crate::store::queue::{Counts, History, Listed, QueueName};
 use crate::store::system_tables::{encoding_error, find, index_queue, new_row};
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -69,27 +69,24 @@ impl<'a> Refresh<'a> {
         if self.stored == 0 && self.cached.built.is_empty() {
             self.report(0, self.dead_letters);
         }
-        match self.load().await? {
-            Some(numbers) => self.update(&numbers, false).await?,
-            None => self.scan().await?,
-        }
+        let numbers = self.load().await?;
+        self.update(&numbers, false).await?;
         Ok(View::new(self.queue.clone(), self.segments, self.slots))
     }
 
     /// Updates the stored index. It stops early if a write fails, or if another process is doing the same.
     pub(super) async fn maintain(mut self) -> Result<()> {
-        let Some(numbers) = self.load().await? else { return Ok(()) };
+        let numbers = self.load().await?;
         self.update(&numbers, true).await
     }
 
-    /// Loads the stored segments, and returns the numbers of the dead letters if the store can list them.
-    async fn load(&mut self) -> Result<Option<Vec<u64>>> {
+    /// Loads the stored segments, and returns the numbers of the dead letters.
+    async fn load(&mut self) -> Result<Vec<u64>> {
         let operator = self.operator;
         let table = index_queue(self.queue);
         let stored = &mut self.cached.stored;
         // Segments are listed first. One that is newer than the dead letters' numbers would seem unused.
-        let mut wanted =
-            if self.stored > 0 { operator.numbers(&table).await?.unwrap_or_default() } else { Vec::new() };
+        let mut wanted = if self.stored > 0 { operator.numbers(&table).await? } else { Vec::new() };
         stored.retain(|number, _| wanted.binary_search(number).is_ok());
         wanted.retain(|number| !stored.contains_key(number));
         let load_segments = async {
@@ -145,23 +142,6 @@ impl<'a> Refresh<'a> {
         self.cached.built.push(tail);
         self.report(total, total);
         self.remove_repacked(is_repacked).await;
-        Ok(())
-    }
-
-    /// Summarizes every dead letter of a store that can't list their numbers. Such a store may reuse numbers, so
-    /// nothing is cached.
-    async fn scan(&mut self) -> Result<()> {
-        let operator = self.operator;
-        let mut rows = operator.store.rows(self.queue.clone(), ListKind::Dead);
-        while let Some(row) = rows.next().await? {
-            self.summarize(&row);
-            if self.builder.segment.rows.len() == SEGMENT_LEN {
-                self.finish_segment();
-                self.report(self.dead_letters.min(self.slots.len() as u64), self.dead_letters);
-            }
-        }
-        self.finish_segment();
-        self.report(self.dead_letters, self.dead_letters);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Reads dead letters by number, a batch at a time. A store that can't do that is scanned instead.
+//! Reads dead letters by number, a batch at a time.
 
 use std::collections::VecDeque;
 
@@ -7,11 +7,12 @@ use bytes::Bytes;
 use crate::error::StoreError;
 use crate::operator::{Operator, archive};
 use crate::outbox::Content;
-use crate::store::queue::{BODY_START_LEN, ListKind, Listed, QueueName};
+use crate::store::missing_response;
+use crate::store::queue::{BODY_START_LEN, Listed, QueueName};
 use crate::store::system_tables::archive_queue;
 use crate::store::timed::TimedStore;
 
-pub(super) const BATCH_SIZE: usize = 256;
+const BATCH_SIZE: usize = 256;
 
 /// A cursor over some of a queue's dead letters.
 pub(in crate::operator) struct NumberedRows {
@@ -22,8 +23,6 @@ pub(in crate::operator) struct NumberedRows {
     buffer: VecDeque<Listed>,
     /// The highest number that the reads so far have covered.
     covered: Option<u64>,
-    /// The cursor of the scan, once there is one.
-    after: Option<Bytes>,
     needs_payloads: bool,
 }
 
@@ -58,26 +57,17 @@ impl NumberedRows {
 
     async fn read_from(&mut self, number: u64) -> Result<(), StoreError> {
         let queue_store = self.store.queue_store()?;
-        if self.after.is_none() {
-            let later = self.numbers.iter().skip(self.numbers.partition_point(|other| *other <= number));
-            let batch: Vec<_> = [number].into_iter().chain(later.copied()).take(BATCH_SIZE).collect();
-            let read = if self.needs_payloads {
-                queue_store.read_dead_letters(&self.queue, batch.clone())
-            } else {
-                queue_store.__private_read_dead_letter_starts(&self.queue, batch.clone())
-            };
-            let rows = self.store.call(read).await?;
-            if let Some(rows) = rows.filter(|rows| !rows.is_empty()) {
-                self.covered = batch.into_iter().take(rows.len()).next_back();
-                self.buffer = rows.into_iter().flatten().collect();
-                return Ok(());
-            }
-        }
-        let page = queue_store.list(&self.queue, ListKind::Dead, self.after.clone(), BATCH_SIZE);
-        let page = self.store.call(page).await?;
-        self.covered =
-            if page.next.is_some() { page.entries.last().map(|row| row.number) } else { Some(u64::MAX) };
-        (self.buffer, self.after) = (page.entries.into(), page.next);
+        let later = self.numbers.iter().skip(self.numbers.partition_point(|other| *other <= number));
+        let batch: Vec<_> = [number].into_iter().chain(later.copied()).take(BATCH_SIZE).collect();
+        let read = if self.needs_payloads {
+            queue_store.read_dead_letters(&self.queue, batch.clone())
+        } else {
+            queue_store.__private_read_dead_letter_starts(&self.queue, batch.clone())
+        };
+        let rows = self.store.call(read).await?;
+        let last_read = batch.into_iter().take(rows.len()).next_back().ok_or_else(missing_response)?;
+        self.covered = Some(last_read);
+        self.buffer = rows.into_iter().flatten().collect();
         Ok(())
     }
 }
@@ -95,12 +85,8 @@ async fn complete_body(
         return Ok(body);
     }
     // The fields before its payload are too long, or it is damaged.
-    let whole = store.call(store.queue_store()?.read_dead_letters(queue, vec![row.number])).await?;
-    Ok(match whole {
-        Some(mut rows) => rows.pop().flatten().map(|row| row.body),
-        // This store is scanned, so the row was not cut.
-        None => Some(row.body.clone()),
-    })
+    let mut whole = store.call(store.queue_store()?.read_dead_letters(queue, vec![row.number])).await?;
+    Ok(whole.pop().flatten().map(|row| row.body))
 }
 
 impl Operator {
@@ -108,18 +94,10 @@ impl Operator {
     pub(in crate::operator) fn rows_by_number(&self, queue: &QueueName, numbers: Vec<u64>) -> NumberedRows {
         let store = self.store.clone();
         let queue = queue.clone();
-        NumberedRows {
-            store,
-            queue,
-            numbers,
-            buffer: VecDeque::new(),
-            covered: None,
-            after: None,
-            needs_payloads: true,
-        }
+        NumberedRows { store, queue, numbers, buffer: VecDeque::new(), covered: None, needs_payloads: true }
     }
 
-    /// Returns those of `numbers` whose dead letters have left `queue`. A store that can't read by number reports none.
+    /// Returns those of `numbers` whose dead letters have left `queue`.
     pub(crate) async fn removed_rows(
         &self,
         queue: &QueueName,
@@ -130,7 +108,9 @@ impl Operator {
         while !unread.is_empty() {
             let rows =
                 self.call(self.queue()?.__private_read_dead_letter_starts(queue, unread.to_vec())).await?;
-            let Some(rows) = rows.filter(|rows| !rows.is_empty()) else { break };
+            if rows.is_empty() {
+                return Err(missing_response());
+            }
             removed
                 .extend(unread.iter().zip(&rows).filter(|(_, row)| row.is_none()).map(|(number, _)| *number));
             unread = unread.get(rows.len()..).unwrap_or_default();
@@ -138,17 +118,15 @@ impl Operator {
         Ok(removed)
     }
 
-    /// Returns the numbers of all dead letters of `queue`, or `None` if the store can't list them.
-    pub(crate) async fn numbers(&self, queue: &QueueName) -> Result<Option<Vec<u64>>, StoreError> {
+    /// Returns the numbers of all dead letters of `queue` in ascending order.
+    pub(crate) async fn numbers(&self, queue: &QueueName) -> Result<Vec<u64>, StoreError> {
         let mut all = Vec::new();
         let mut from = Some(0);
         while let Some(start) = from {
-            let Some(page) = self.call(self.queue()?.dead_letter_numbers(queue, start)).await? else {
-                return Ok(None);
-            };
+            let page = self.call(self.queue()?.dead_letter_numbers(queue, start)).await?;
             from = page.last().and_then(|last| last.checked_add(1));
             all.extend(page);
         }
-        Ok(Some(all))
+        Ok(all)
     }
 }

@@ -4,26 +4,16 @@
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
-
-use super::rows::{BATCH_SIZE, NumberedRows};
+use super::rows::NumberedRows;
 use super::segment::{Segment, Summary};
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::operator::{DeadLetterInfo, Operator};
-use crate::store::queue::{ListKind, Listed, QueueName};
+use crate::store::queue::{Listed, QueueName};
 use crate::store::system_tables::index_queue;
 
 /// The number of segments that are read together.
 const SEGMENT_BATCH: usize = 32;
-
-/// Where the next page starts.
-enum Cursor {
-    Number(u64),
-    /// For a store that can't list numbers.
-    Scan(Option<Bytes>),
-    End,
-}
 
 /// A dead letter that has been read.
 pub(in crate::operator) struct Visited {
@@ -38,7 +28,8 @@ pub(in crate::operator) struct Walk {
     pub(in crate::operator) queue: QueueName,
     /// The number of dead letters that have been read or skipped.
     pub(in crate::operator) done: usize,
-    cursor: Cursor,
+    /// The number at which the next page starts, or `None` at the end.
+    cursor: Option<u64>,
     /// The highest number so far, and the highest that may be visited.
     reached: u64,
     end: u64,
@@ -47,7 +38,6 @@ pub(in crate::operator) struct Walk {
     /// The rows of this page that are still to be read, with their times according to the index.
     wanted: VecDeque<(u64, Option<Timestamp>)>,
     rows: NumberedRows,
-    scanned: VecDeque<Listed>,
 }
 
 impl Walk {
@@ -56,13 +46,12 @@ impl Walk {
             operator: operator.clone(),
             queue: queue.clone(),
             done: 0,
-            cursor: Cursor::Number(0),
+            cursor: Some(0),
             reached: 0,
             end: u64::MAX,
             segments: Vec::new(),
             wanted: VecDeque::new(),
             rows: operator.rows_by_number(queue, Vec::new()),
-            scanned: VecDeque::new(),
         }
     }
 
@@ -77,36 +66,25 @@ impl Walk {
         &mut self,
         should_read: impl FnMut(Summary<'_>) -> bool + Send,
     ) -> Result<bool, StoreError> {
-        let operator = self.operator.clone();
-        self.cursor = match &self.cursor {
-            Cursor::End => return Ok(false),
-            Cursor::Scan(after) => {
-                let page = operator.queue()?.list(&self.queue, ListKind::Dead, after.clone(), BATCH_SIZE);
-                let page = operator.call(page).await?;
-                self.scanned = page.entries.into();
-                page.next.map_or(Cursor::End, |next| Cursor::Scan(Some(next)))
-            }
-            &Cursor::Number(from) => {
-                if from == 0 {
-                    let stored = operator.numbers(&index_queue(&self.queue)).await?.unwrap_or_default();
-                    self.segments = stored.into_iter().map(|number| (number, 0..=u64::MAX)).collect();
-                }
-                match operator.call(operator.queue()?.dead_letter_numbers(&self.queue, from)).await? {
-                    Some(numbers) => self.choose_rows(numbers, should_read).await?,
-                    None => Cursor::Scan(None),
-                }
-            }
-        };
+        let Some(from) = self.cursor else { return Ok(false) };
+        let operator = &self.operator;
+        if from == 0 {
+            let stored = operator.numbers(&index_queue(&self.queue)).await?;
+            self.segments = stored.into_iter().map(|number| (number, 0..=u64::MAX)).collect();
+        }
+        let numbers = operator.call(operator.queue()?.dead_letter_numbers(&self.queue, from)).await?;
+        self.cursor = self.choose_rows(numbers, should_read).await?;
         Ok(true)
     }
 
+    /// Returns the cursor of the next page.
     async fn choose_rows(
         &mut self,
         mut numbers: Vec<u64>,
         mut should_read: impl FnMut(Summary<'_>) -> bool + Send,
-    ) -> Result<Cursor, StoreError> {
+    ) -> Result<Option<u64>, StoreError> {
         numbers.retain(|number| *number <= self.end);
-        let (Some(&first), Some(&last)) = (numbers.first(), numbers.last()) else { return Ok(Cursor::End) };
+        let (Some(&first), Some(&last)) = (numbers.first(), numbers.last()) else { return Ok(None) };
         let mut choices = vec![(true, None); numbers.len()];
         let mut overlapping: Vec<_> = self
             .segments
@@ -140,7 +118,7 @@ impl Walk {
             .with_payloads(self.operator.lists_payloads());
         self.done += numbers.len() - self.wanted.len();
         self.reached = last;
-        Ok(last.checked_add(1).map_or(Cursor::End, Cursor::Number))
+        Ok(last.checked_add(1))
     }
 
     /// Returns the next dead letter of the current page.
@@ -152,7 +130,7 @@ impl Walk {
                 return Ok(Some(self.visit(&row, at)));
             }
         }
-        Ok(self.scanned.pop_front().map(|row| self.visit(&row, None)))
+        Ok(None)
     }
 
     fn visit(&mut self, row: &Listed, at: Option<Timestamp>) -> Visited {

@@ -8,7 +8,7 @@ use crate::error::StoreError;
 use crate::message::stand_in::is_stand_in;
 use crate::operator::{Operator, join_calls};
 use crate::queue_format::successors;
-use crate::store::queue::{FirstEntry, InOrderQueue, QueueName, Wake};
+use crate::store::queue::{FirstEntry, QueueName, Wake};
 
 const PAGE_SIZE: usize = 256;
 
@@ -82,9 +82,13 @@ impl<'a> BlockedScan<'a> {
         let is_at_limit = self.keys_read >= self.max_keys || self.bytes_left == 0 || self.calls_left == 0;
         let has_ended =
             self.is_complete() || is_at_limit && (self.stops_within_page || self.unread.is_empty());
-        let Some(in_order) = operator.in_order().filter(|_| !has_ended) else { return Ok(None) };
+        if has_ended {
+            return Ok(None);
+        }
         if self.unread.is_empty() {
-            let page = operator.call(in_order.blocked_keys(queue, self.after, limit.min(PAGE_SIZE))).await?;
+            let page = operator
+                .call(operator.queue()?.blocked_keys(queue, self.after, limit.min(PAGE_SIZE)))
+                .await?;
             (self.unread, self.after, self.is_listed) = (page.orders, page.next, page.next.is_none());
         }
         let found = operator.first_entries(queue, &self.unread).await?;
@@ -123,13 +127,11 @@ impl<'a> BlockedScan<'a> {
 }
 
 impl Operator {
-    pub(super) fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        self.store.queue()?.in_order()
-    }
-
     pub(super) async fn wake_keys(&self, queue: &QueueName, orders: Vec<u64>) -> Result<(), StoreError> {
-        let Some(in_order) = self.in_order().filter(|_| !orders.is_empty()) else { return Ok(()) };
-        self.call(in_order.wake(queue, Wake::Keys(orders))).await.map(drop)
+        if orders.is_empty() {
+            return Ok(());
+        }
+        self.call(self.queue()?.wake(queue, Wake::Keys(orders))).await.map(drop)
     }
 
     pub(super) async fn first_entry(
@@ -145,8 +147,10 @@ impl Operator {
         queue: &QueueName,
         orders: &[u64],
     ) -> Result<Vec<Option<StoredEntry>>, StoreError> {
-        let Some(in_order) = self.in_order().filter(|_| !orders.is_empty()) else { return Ok(Vec::new()) };
-        let found = self.call(in_order.first_entries(queue, orders.to_vec())).await?;
+        if orders.is_empty() {
+            return Ok(Vec::new());
+        }
+        let found = self.call(self.queue()?.first_entries(queue, orders.to_vec())).await?;
         let decode = |(first, &order): (Option<FirstEntry>, &u64)| {
             let FirstEntry { listed, delay, followers } = first?;
             let block = Some(Block { order, delay, followers });

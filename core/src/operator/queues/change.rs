@@ -27,8 +27,6 @@ const NOT_SCHEDULED: EntryChange = EntryChange::Refused("it is already due or ru
 const HELD: EntryChange = EntryChange::Refused(
     "it is held behind an earlier message of its ordering key; retry or dead-letter that message",
 );
-const UNSUPPORTED: EntryChange =
-    EntryChange::Refused("the store can't change delayed entries; it must implement `QueueStore::end_delay`");
 const ENDED: EntryChange = EntryChange::Refused("a job with this ID has already ended");
 const DEAD_LETTER_PENDING: EntryChange = EntryChange::Refused(
     "a job with this ID has failed, and its dead letter is pending; try again once a worker has published that",
@@ -104,7 +102,7 @@ impl Operator {
             return self.cancel_sent_job(queue, stored, key, record.as_ref()).await;
         }
         let amendment = Amendment::Cancel { retention: Policy::default().rules().retention };
-        if self.amend_entry(queue, stored, key, amendment).await? == Some(true) {
+        if self.amend_entry(queue, stored, key, amendment).await? {
             return Ok(EntryChange::Applied);
         }
         let note = self.call(self.queue()?.note(stored.listed.id, NoteRequest::Cancel)).await?;
@@ -153,14 +151,10 @@ impl Operator {
                 }
                 let history = stored.listed.history.clone();
                 self.finish_entry(&queue, &stored, Verdict::Wait { delay, history }).await?;
-                Some(true)
+                true
             }
         };
-        Ok(match is_applied {
-            Some(true) => EntryChange::Applied,
-            Some(false) => NOT_SCHEDULED,
-            None => UNSUPPORTED,
-        })
+        Ok(if is_applied { EntryChange::Applied } else { NOT_SCHEDULED })
     }
 
     async fn cancel_message(&self, queue: &QueueName, stored: &StoredEntry) -> Result<EntryChange> {
@@ -178,11 +172,8 @@ impl Operator {
             }
         }
         // A message that is due stays delayed until a relay reads the queue.
-        Ok(match self.end_delay(queue, stored, DelayEnd::DeadLetter(CANCELLED.to_owned())).await? {
-            Some(true) => EntryChange::Applied,
-            None if !stored.delay.is_zero() => UNSUPPORTED,
-            _ => MOVED,
-        })
+        let is_applied = self.end_delay(queue, stored, DelayEnd::DeadLetter(CANCELLED.to_owned())).await?;
+        Ok(if is_applied { EntryChange::Applied } else { MOVED })
     }
 
     /// Ends the key before it removes the entry, because a worker may already have taken that.
@@ -202,12 +193,13 @@ impl Operator {
             return Ok(change);
         }
         // A delayed duplicate is removed too, because it would run if its key expired first.
-        match self.end_delay(queue, stored, DelayEnd::Remove).await? {
-            Some(true) => Ok(EntryChange::Applied),
-            _ if change == ENDED => Ok(ENDED),
-            None if !stored.delay.is_zero() => Ok(EntryChange::Requested),
-            _ => Ok(self.finish_entry(queue, stored, Verdict::Done).await.map(|()| change)?),
+        if self.end_delay(queue, stored, DelayEnd::Remove).await? {
+            return Ok(EntryChange::Applied);
         }
+        if change == EntryChange::Applied {
+            self.finish_entry(queue, stored, Verdict::Done).await?;
+        }
+        Ok(change)
     }
 
     /// Claims `key`, and ends it as cancelled. That outcome promises that the job had no effect.
@@ -274,19 +266,14 @@ impl Operator {
         stored: &StoredEntry,
         key: &DedupKey,
         amendment: Amendment,
-    ) -> Result<Option<bool>> {
+    ) -> Result<bool> {
         let id = stored.listed.id;
         let order = stored.order();
         let request = AmendRequest { key: key.clone(), queue: queue.clone(), id, order, amendment };
         Ok(self.call(self.queue()?.amend(request)).await?)
     }
 
-    async fn end_delay(
-        &self,
-        queue: &QueueName,
-        stored: &StoredEntry,
-        end: DelayEnd,
-    ) -> Result<Option<bool>> {
+    async fn end_delay(&self, queue: &QueueName, stored: &StoredEntry, end: DelayEnd) -> Result<bool> {
         let number = stored.listed.number;
         let order = stored.order();
         let request = EndDelayRequest { queue: queue.clone(), number, order, remaining: stored.delay, end };

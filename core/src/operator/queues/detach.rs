@@ -19,9 +19,9 @@ use crate::message::id::DedupKey;
 use crate::operator::Operator;
 use crate::outbox::Content;
 use crate::queue_format::{entry_id, successors};
+use crate::store::DedupStoreExt;
 use crate::store::queue::{AcceptRequest, Entry, EntryId, Handover, HandoverKind, QueueName, Verdict};
 use crate::store::system_tables::encoding_error;
-use crate::store::{DedupStoreExt, no_queue_error};
 
 /// This is a stored format.
 fn backup_id(key: &DedupKey) -> EntryId {
@@ -119,7 +119,7 @@ impl Operator {
             delay: source.block.map(|block| block.delay).unwrap_or_default(),
             history: source.listed.history.clone(),
         };
-        self.call(self.in_order().ok_or_else(no_queue_error)?.hand_over(vec![handover])).await?;
+        self.call(self.queue()?.hand_over(vec![handover])).await?;
         Ok(self.first_entry(queue, order).await?.filter(|stored| stored.listed.id == id))
     }
 }

@@ -190,7 +190,6 @@ impl Operator {
         let history = held_job::released(&stored.listed.history);
         self.finish_entry(queue, stored, Verdict::Wait { delay: Duration::ZERO, history }).await?;
         // A take might otherwise return only other jobs, which are still held.
-        let Some(in_order) = self.in_order() else { return Ok(()) };
-        self.call(in_order.prioritize(queue, vec![stored.order()])).await
+        self.call(self.queue()?.prioritize(queue, vec![stored.order()])).await
     }
 }

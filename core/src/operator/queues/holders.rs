@@ -14,7 +14,7 @@ use crate::message::stand_in::is_stand_in;
 use crate::operator::exclusions::Exclusions;
 use crate::operator::{DeadLetterKind, Filter, Operator, Result};
 use crate::store::missing_response;
-use crate::store::queue::{ListKind, Listed, QueueName};
+use crate::store::queue::{Listed, QueueName};
 
 /// The most dead letters of one queue that are named.
 const MAX_NAMED: usize = 5;
@@ -193,29 +193,24 @@ impl Operator {
         Ok(keys)
     }
 
-    /// Updates `known`, which has a summary of each dead letter of `queue` by its number. If the store can list numbers,
-    /// only new dead letters are read.
+    /// Updates `known`, which has a summary of each dead letter of `queue` by its number. Only new dead letters
+    /// are read.
     pub(crate) async fn refresh_dead_letters<T: Send>(
         &self,
         queue: &QueueName,
         known: &mut BTreeMap<u64, T>,
         summarize: fn(&Listed) -> T,
     ) -> Result<(), StoreError> {
-        let Some(mut numbers) = self.numbers(queue).await? else {
-            let mut rows = self.store.rows(queue.clone(), ListKind::Dead);
-            known.clear();
-            while let Some(row) = rows.next().await? {
-                known.insert(row.number, summarize(&row));
-            }
-            return Ok(());
-        };
+        let mut numbers = self.numbers(queue).await?;
         known.retain(|number, _| numbers.binary_search(number).is_ok());
         numbers.retain(|number| !known.contains_key(number));
         let mut done = 0;
         while done < numbers.len() {
             let page = numbers.iter().skip(done).take(PAGE_LEN).copied().collect();
             let rows = self.call(self.queue()?.read_dead_letters(queue, page)).await?;
-            let rows = rows.filter(|rows| !rows.is_empty()).ok_or_else(missing_response)?;
+            if rows.is_empty() {
+                return Err(missing_response());
+            }
             done += rows.len();
             known.extend(rows.into_iter().flatten().map(|row| (row.number, summarize(&row))));
         }

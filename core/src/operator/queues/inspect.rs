@@ -101,7 +101,7 @@ impl Progress {
     fn without_record(stored: &StoredEntry, in_flight: &HashSet<Attempt>) -> Self {
         let Listed { number, history, .. } = &stored.listed;
         let delay = block_delay(stored).unwrap_or(stored.delay);
-        // A store without an ordered queue does not show when a relay retries a message.
+        // Without its key's block, the time of a relay's retry is not known.
         let awaits_relay = stored.is_for_destination() && stored.awaits_retry() && stored.block.is_none();
         if in_flight.contains(&Attempt::new(*number, history)) {
             Self { state: EntryState::Running, delay }

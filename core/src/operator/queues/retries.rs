@@ -300,7 +300,9 @@ impl Operator {
         let mut groups = BTreeMap::new();
         retries.counts.queue = queue.to_string();
         let has_waiting = find(all, queue).is_some_and(|stored| stored.waiting > 0);
-        let Some(in_order) = self.in_order().filter(|_| has_waiting) else { return Ok(retries) };
+        if !has_waiting {
+            return Ok(retries);
+        }
         let rows = self.unsubscribed_rows(all, queue).await?;
         let unsubscribed: Vec<_> = rows.into_iter().flat_map(|(_, marks)| marks).collect();
         while let Some(page) = scan.next().await? {
@@ -337,7 +339,7 @@ impl Operator {
         retries.counts.is_estimate = !scan.is_complete();
         retries.sample.blocked_keys = match scan.is_complete() {
             true => scan.keys_read(),
-            false => self.call(in_order.count_blocked_keys(queue)).await?.max(scan.keys_read()),
+            false => self.call(self.queue()?.count_blocked_keys(queue)).await?.max(scan.keys_read()),
         };
         retries.sample.is_consumer = queue_scope(queue.as_str()) != queue.as_str();
         // Messages that have finished since `all` was read would otherwise count as ready.

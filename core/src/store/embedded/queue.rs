@@ -26,8 +26,8 @@ use crate::message::id::DedupKey;
 use crate::store::queue::ordered::{self, QueueAccess, Rows};
 use crate::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, BODY_START_LEN, Counts, EndDelayRequest, Entry, EntryId,
-    EntryLocation, History, InOrderQueue, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges,
-    QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    EntryLocation, History, ListKind, Listed, NoteRequest, Page, Progress, QueueChanges, QueueName,
+    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use crate::store::system_tables::is_internal;
 
@@ -234,29 +234,23 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.access(0, move |access| access.list(&queue, list_kind, after, limit)).await
     }
 
-    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {
         let queue = queue.clone();
-        self.access(0, move |access| access.dead_letter_numbers(&queue, from)).await.map(Some)
+        self.access(0, move |access| access.dead_letter_numbers(&queue, from)).await
     }
 
-    async fn read_dead_letters(
-        &self,
-        queue: &QueueName,
-        numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>> {
+    async fn read_dead_letters(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<Vec<Option<Listed>>> {
         let queue = queue.clone();
-        self.access(0, move |access| access.read_dead_letters(&queue, numbers, usize::MAX)).await.map(Some)
+        self.access(0, move |access| access.read_dead_letters(&queue, numbers, usize::MAX)).await
     }
 
     async fn __private_read_dead_letter_starts(
         &self,
         queue: &QueueName,
         numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>> {
+    ) -> Result<Vec<Option<Listed>>> {
         let queue = queue.clone();
-        self.access(0, move |access| access.read_dead_letters(&queue, numbers, BODY_START_LEN))
-            .await
-            .map(Some)
+        self.access(0, move |access| access.read_dead_letters(&queue, numbers, BODY_START_LEN)).await
     }
 
     async fn list_waiting(
@@ -281,13 +275,9 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.access(0, move |access| access.remove_dead_letters(&queue, numbers, requeue)).await
     }
 
-    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Counts> {
         let queue = queue.clone();
         self.access(0, move |access| access.join_pool(worker, &queue, lease)).await
-    }
-
-    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.access(0, move |access| access.take_pooled(worker, take)).await
     }
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
@@ -295,23 +285,19 @@ impl<E: Engine> QueueStore for EmbeddedStore<E> {
         self.access(0, move |access| access.finish_pooled(&queue, verdicts)).await
     }
 
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        Some(self)
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<bool> {
+        self.access(0, move |access| access.end_delay(request)).await
     }
 
-    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
-        self.access(0, move |access| access.end_delay(request)).await.map(Some)
-    }
-
-    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<bool> {
         let erase = || self.handle.shared.change(key, |record| erase_outcome(record, generation));
-        self.handle.run(erase).await.map(Some)
+        self.handle.run(erase).await
     }
 
-    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
+    async fn amend(&self, request: AmendRequest) -> Result<bool> {
         // If an outcome removes the entry between these two steps, the record refuses the amendment.
         let wanted = request.clone();
         let exists = self.access(0, move |access| access.contains(&wanted)).await?;
-        Ok(Some(exists && self.handle.amend(&request).await?))
+        Ok(exists && self.handle.amend(&request).await?)
     }
 }

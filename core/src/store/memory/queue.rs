@@ -180,16 +180,12 @@ impl QueueStore for MemoryStore {
         self.access(|access| access.list(queue, list_kind, after, limit))
     }
 
-    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
-        self.access(|access| access.dead_letter_numbers(queue, from)).map(Some)
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {
+        self.access(|access| access.dead_letter_numbers(queue, from))
     }
 
-    async fn read_dead_letters(
-        &self,
-        queue: &QueueName,
-        numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>> {
-        self.access(|access| access.read_dead_letters(queue, numbers, usize::MAX)).map(Some)
+    async fn read_dead_letters(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<Vec<Option<Listed>>> {
+        self.access(|access| access.read_dead_letters(queue, numbers, usize::MAX))
     }
 
     async fn list_waiting(
@@ -211,44 +207,36 @@ impl QueueStore for MemoryStore {
         self.access(|access| access.remove_dead_letters(queue, numbers, requeue))
     }
 
-    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Counts> {
         self.access(|access| access.join_pool(worker, queue, lease))
-    }
-
-    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.access(|access| access.take_pooled(worker, take))
     }
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         self.access(|access| access.finish_pooled(queue, verdicts))
     }
 
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        Some(self)
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<bool> {
+        self.access(|access| access.end_delay(request))
     }
 
-    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
-        self.access(|access| access.end_delay(request)).map(Some)
-    }
-
-    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<bool> {
         let mut shard = self.keys.lock(key);
         let (change, is_erased) = state::erase_outcome(shard.record(key), generation);
         shard.change(key, change, &self.keys);
-        Ok(Some(is_erased))
+        Ok(is_erased)
     }
 
-    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
+    async fn amend(&self, request: AmendRequest) -> Result<bool> {
         self.access(|access| {
             let Some(mut shard) = self.keys.shards.get(shard_index(&request.key)).map(lock) else {
-                return Ok(Some(false));
+                return Ok(false);
             };
             match queue::amend(shard.record(&request.key), request.amendment, access.now) {
                 Some(record) if access.contains(&request)? => {
                     shard.change(&request.key, Change::Put(record), &self.keys);
-                    access.amend(&request).map(|()| Some(true))
+                    access.amend(&request).map(|()| true)
                 }
-                _ => Ok(Some(false)),
+                _ => Ok(false),
             }
         })
     }

@@ -11,11 +11,8 @@ use super::{AcceptRequest, EntryId, History, Listed, QueueName, Take, TakenBatch
 use crate::claim::Token;
 use crate::error::StoreError;
 
-/// A queue whose pool keeps the order of each key. A store provides it through
-/// [`QueueStore::in_order`](super::QueueStore::in_order), and the contract of that trait applies.
-///
-/// In such a store, [`amend`](super::QueueStore::amend) MUST find an entry even if the request has another order hash,
-/// and MUST make a blocked key due when it removes or reschedules the key's first entry.
+/// The part of a [`QueueStore`](super::QueueStore) with which a pool keeps the order of each key. The contract of that
+/// trait applies.
 #[async_trait]
 pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
     /// Stores messages from a broker behind the blocked entries of their keys, in one atomic write. All entries are for
@@ -35,8 +32,17 @@ pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
     /// Returns [`Full`](crate::StoreErrorKind::Full) if any of the keys would exceed a limit of the store.
     async fn hand_over(&self, requests: Vec<Handover>) -> Result<Vec<HandoverResponse>, StoreError>;
 
-    /// Works like [`take_pooled`](super::QueueStore::take_pooled), also while the queue has a holder, except:
+    /// Works like [`take`](super::QueueStore::take) on all shards, whoever holds them, so [`Take::shards`] is ignored
+    /// and the fencing tokens in the returned locations have no meaning. In addition:
     ///
+    /// 1. It first ends the reservations of `worker` that are not in [`Take::skip`]. That is how entries are handed
+    ///    back, and a limit of zero does nothing else. Listing an entry in `skip` does not reserve it.
+    /// 2. It leaves out the entries that are reserved for other members of the [pool](super::QueueStore::join_pool).
+    /// 3. It reserves the returned entries for `worker`. Concurrent calls by members MUST NOT return the same entry.
+    ///
+    /// It chooses entries by these rules:
+    ///
+    /// - Ready entries are returned oldest first across all shards, even with a limit of one.
     /// - It returns *runs*. A run begins with the first entry of a key, and has up to [`MAX_RUN`](super::MAX_RUN)
     ///   consecutive entries of it, which are adjacent in the response. It ends before an entry that is skipped or
     ///   reserved. If the first entry has a history, the run has no others. A ready entry MAY be a run by itself.
@@ -90,14 +96,9 @@ pub trait InOrderQueue: fmt::Debug + Send + Sync + 'static {
     /// Moves those of these keys that are due ahead of the other due retries, until they are next delayed. It makes no
     /// key due, and need not be durable.
     ///
-    /// The default does nothing, so that a first retry waits behind all retries that were due before it.
-    ///
     /// # Errors
     /// Returns an error if the store failed.
-    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<(), StoreError> {
-        let _ = (queue, orders);
-        Ok(())
-    }
+    async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<(), StoreError>;
 
     /// Returns for each queue, in order, the time until its next entry is due. That is zero if an entry is ready or
     /// due, even a reserved one, and [`Duration::MAX`] if the queue has no entries. This call must be cheap enough to

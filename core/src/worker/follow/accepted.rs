@@ -11,7 +11,6 @@ use async_trait::async_trait;
 use super::{EndSampler, SourceEnd};
 use crate::error::StoreError;
 use crate::queue_format::order_hash;
-use crate::store::no_queue_error;
 use crate::store::queue::{History, ListKind, Listed, QueueName};
 use crate::store::system_tables::find;
 use crate::store::timed::TimedStore;
@@ -106,7 +105,7 @@ impl AcceptedEvents {
 
     /// Returns how many entries are blocked behind a retry or a dead letter of this key.
     async fn held_followers(&self, order: u64) -> Result<u64, StoreError> {
-        let queue = self.store.in_order().ok_or_else(no_queue_error)?;
+        let queue = self.store.queue_store()?;
         let first = self.store.call(queue.first_entries(&self.queue, vec![order])).await?.pop().flatten();
         Ok(match first.filter(|first| was_tried(&first.listed)) {
             Some(first) if first.followers >= MAX_COUNTED_FOLLOWERS => u64::MAX,

@@ -114,11 +114,6 @@ impl Following {
     /// If the queue's jobs can't wait in the store.
     pub fn follow(self, consumers: Vec<(String, Followed)>) -> Result<(), InvalidSetting> {
         let store = timed_store(&self.flow);
-        if store.in_order().is_none() {
-            let name = store.capabilities().name;
-            let problem = format!("needs a store with an ordered queue, which the {name} store lacks");
-            return Err(InvalidSetting::new("follows", problem));
-        }
         if self.flow.retries.durable.is_none() {
             let problem = "needs the durable retries of its job queue: remove `durable_retries(None)`";
             return Err(InvalidSetting::new("follows", problem));

@@ -20,7 +20,6 @@ use crate::error::StoreError;
 use crate::flow::outcome::retries::held_job;
 use crate::health::HealthCell;
 use crate::queue_format::DecodedEntry;
-use crate::store::no_queue_error;
 use crate::store::queue::{History, QueueName, Taken, Verdict};
 use crate::store::system_tables::find;
 use crate::store::timed::TimedStore;
@@ -179,14 +178,14 @@ impl Gate {
         queue: &QueueName,
         mut orders: Vec<u64>,
     ) -> Result<HashMap<u64, StoredAt>, StoreError> {
-        let in_order = self.store.in_order().ok_or_else(no_queue_error)?;
+        let queue_store = self.store.queue_store()?;
         let mut found = HashMap::new();
         orders.sort_unstable();
         orders.dedup();
         // A response with large messages ends early.
         while !orders.is_empty() {
             let sent_at = self.store.clock.monotonic();
-            let entries = self.store.call(in_order.first_entries(queue, orders.clone())).await?;
+            let entries = self.store.call(queue_store.first_entries(queue, orders.clone())).await?;
             for (order, first) in orders.drain(..entries.len().min(orders.len())).zip(entries) {
                 let Some(first) = first else { continue };
                 found.insert(order, sent_at.saturating_sub(first.listed.age));

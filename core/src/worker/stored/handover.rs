@@ -50,7 +50,7 @@ use crate::message::delivery::Delivery;
 use crate::message::marks::store_settled_mark;
 use crate::queue_format::{StoredDeadLetter, key_order};
 use crate::store::queue::{
-    AcceptRequest, Handover, HandoverKind, HandoverResponse, History, InOrderQueue, MAX_BYTES,
+    AcceptRequest, Handover, HandoverKind, HandoverResponse, History, MAX_BYTES, QueueStore,
 };
 use crate::store::system_tables::is_consumer_queue;
 use crate::worker::intake::budget::Hold;
@@ -110,7 +110,7 @@ impl Handovers {
     pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes, order_rule: OrderRule) -> Option<Self> {
         let retries = flow.retries.durable;
         let holds_keys = lanes != Lanes::None && !retries.is_some_and(|retries| retries.overtake);
-        let is_needed = (retries.is_some() || holds_keys) && ordered_queue(flow).is_ok();
+        let is_needed = (retries.is_some() || holds_keys) && queue_store(flow).is_ok();
         (is_needed && is_consumer_queue(&flow.queue)).then(|| Self {
             has_durable_retries: retries.is_some(),
             holds_keys,
@@ -344,6 +344,6 @@ fn means_nothing_stored(flow: &Flow, error: &StoreError) -> bool {
     !flow.retries.waits_in_store() && error.kind() == StoreErrorKind::Misuse
 }
 
-fn ordered_queue(flow: &Flow) -> Result<&dyn InOrderQueue, StoreError> {
-    flow.client.store.queue().and_then(|queue| queue.in_order()).ok_or_else(crate::store::no_queue_error)
+fn queue_store(flow: &Flow) -> Result<&dyn QueueStore, StoreError> {
+    flow.client.store.queue().ok_or_else(crate::store::no_queue_error)
 }

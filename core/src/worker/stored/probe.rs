@@ -19,7 +19,7 @@ const OTHER_TRIES: u64 = 15;
 /// Runs until it is dropped. It calls the store only while a key has recently begun to fail.
 pub(in crate::worker) async fn run(flow: &Flow) {
     let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
-    let Some(queue) = store.in_order().filter(|_| flow.retries.wakes_early) else { return };
+    let Some(queue) = store.queue().filter(|_| flow.retries.wakes_early) else { return };
     loop {
         let now = flow.clock.monotonic();
         let next = flow.schedule.recent().next_probe(CANDIDATES, now);

@@ -2,11 +2,8 @@
 //! letters back to any other worker.
 //!
 //! Workers form a pool, in which each takes the next due entries: a job worker as its `demand` allows, and a consumer
-//! within its `share`. On a store without the calls for that, each worker leases some shards instead. So do job workers
-//! without durable retries, while such a worker holds their queue.
-//!
-//! Both only distribute the work; it is the claim that makes an entry run once. So a worker can leave the pool or
-//! release a shard immediately, even while some of its entries are still running here.
+//! within its `share`. The pool only distributes the work; it is the claim that makes an entry run once. So a worker
+//! can leave the pool immediately, even while some of its entries are still running here.
 
 mod ack;
 mod demand;
@@ -41,7 +38,7 @@ use crate::outbox::FillLevel;
 use crate::policy::Backoff;
 use crate::process_state::server::ServerId;
 use crate::store::lease_holder::LeaseHolder;
-use crate::store::queue::{QueueName, Shard};
+use crate::store::queue::QueueName;
 use crate::store::taken_entries::TakenEntries;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 use crate::worker::follow::Gate;
@@ -96,9 +93,8 @@ pub(crate) struct QueueSource<'a> {
     fill_level: &'a FillLevel,
     /// Restores the parts of a delivery that an entry can't hold.
     prepare: fn(Delivery) -> Delivery,
-    /// Identifies this source as a member of the pool, and as the holder of shard leases.
+    /// Identifies this source as a member of the pool.
     holder: LeaseHolder,
-    shards: Mutex<Vec<Shard>>,
     in_flight: Arc<InFlightEntries>,
     /// Notified when this process adds entries. All its workers of the queue share it.
     arrivals: Arc<Notify>,
@@ -154,7 +150,6 @@ impl<'a> QueueSource<'a> {
             fill_level,
             prepare,
             holder,
-            shards: Default::default(),
             in_flight,
             arrivals,
             role: Role::Consumer,
@@ -162,17 +157,13 @@ impl<'a> QueueSource<'a> {
         }
     }
 
-    /// Returns whether entries wait in the store, and are never taken from shards, which would not keep their order.
+    /// Returns whether entries wait for their retries in the store.
     fn is_durable(&self) -> bool {
-        (self.role == Role::Consumer || self.shared.flow.retries.durable.is_some())
-            && self.in_flight.store.in_order().is_some()
+        self.role == Role::Consumer || self.shared.flow.retries.durable.is_some()
     }
 
     /// Feeds `worker` until it stops. Returns an error if the store has failed permanently.
     pub(crate) async fn run(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
-        // Nothing is taken until the membership or the leases are renewed.
-        self.in_flight.taken.set_pooled(false);
-        lock(&self.shards).clear();
         let _clear = scopeguard::guard((), |()| {
             [QueueIssueKind::Hold, QueueIssueKind::Take, QueueIssueKind::Finish]
                 .into_iter()
@@ -184,11 +175,17 @@ impl<'a> QueueSource<'a> {
                 None => std::future::pending().await,
             }
         };
+        let joined = Notify::new();
+        let take = async {
+            // Only a member's entries are reserved, so that other workers leave them out.
+            joined.notified().await;
+            self.take(worker).await
+        };
         tokio::select! {
             biased;
-            ended = self.renew_leases() => ended,
+            ended = self.stay_in_pool(&joined) => ended,
             never = follow => match never {},
-            ended = self.take(worker) => ended,
+            ended = take => ended,
         }
     }
 
@@ -205,17 +202,15 @@ impl<'a> QueueSource<'a> {
                 continue;
             }
             let server = self.required_server();
-            let is_pooled = taken.is_pooled();
             // Reserving the whole channel waits until the worker has received the previous batch.
             let permits = timeout(&*store.clock, SWEEP_INTERVAL, worker.reserve_many(MAX_BATCH))
                 .await
                 .and_then(Result::ok);
             let began = store.clock.monotonic();
             let batch = match self.role {
-                Role::Jobs if is_pooled => self.take_jobs(&mut demand, &mut share, permits.is_some()).await,
-                _ if permits.is_none() => continue,
-                Role::Consumer if is_pooled => self.take_stored(&demand, &mut share).await,
-                _ => self.take_from_shards().await.map(|batch| Some(batch.into())),
+                Role::Jobs => self.take_jobs(&mut demand, &mut share, permits.is_some()).await,
+                Role::Consumer if permits.is_none() => continue,
+                Role::Consumer => self.take_stored(&demand, &mut share).await,
             };
             if matches!(batch, Ok(Some(_))) {
                 demand.record_take(began);
@@ -233,8 +228,7 @@ impl<'a> QueueSource<'a> {
             };
             poll_after =
                 if batch.groups.is_empty() { POLL_BACKOFF.after(poll_after) } else { POLL_BACKOFF.initial };
-            let arrived =
-                batch.groups.into_iter().flat_map(|group| self.decode_group(group, is_pooled, server));
+            let arrived = batch.groups.into_iter().flat_map(|group| self.decode_group(group, server));
             arrived.zip(permits.into_iter().flatten()).for_each(|(incoming, permit)| permit.send(incoming));
             if batch.more {
                 // Another worker in this process may have a free slot.
@@ -248,7 +242,7 @@ impl<'a> QueueSource<'a> {
             }
             if is_shared && !schedule.is_quiet() {
                 timeout(&*store.clock, poll_after - POLL_BACKOFF.initial, self.wait_for_entries()).await;
-            } else if is_pooled && !taken.is_empty() {
+            } else if !taken.is_empty() {
                 timeout(&*store.clock, SWEEP_INTERVAL, self.wait_for_entries()).await;
             } else {
                 self.wait_for_entries().await;

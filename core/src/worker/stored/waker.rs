@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::policy::Backoff;
-use crate::store::queue::{InOrderQueue, Wake};
+use crate::store::queue::{QueueStore, Wake};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
 /// The most keys in one call to the store.
@@ -22,7 +22,7 @@ const PAUSE: Backoff = Backoff::doubling(Duration::from_secs(2), Duration::from_
 struct Waker<'a> {
     flow: &'a Flow,
     store: &'a TimedStore,
-    queue: &'a dyn InOrderQueue,
+    queue: &'a dyn QueueStore,
     count_at: Duration,
     /// The keys that were woken since the last pause.
     woken: u64,
@@ -35,7 +35,7 @@ struct Waker<'a> {
 /// Runs until it is dropped. It writes nothing unless a key is blocked.
 pub(in crate::worker) async fn run(flow: &Flow) {
     let store = &TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
-    let Some(queue) = store.in_order() else { return };
+    let Some(queue) = store.queue() else { return };
     let mut waker = Waker {
         flow,
         store,

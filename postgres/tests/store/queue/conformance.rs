@@ -13,13 +13,6 @@ mod direct {
         },
         without = []
     );
-    einmal_testkit::in_order_conformance!({
-        let test = std::thread::current().name().unwrap_or("conformance").to_owned();
-        if address_or_skip(Service::Postgres, &test).is_none() {
-            return;
-        }
-        crate::common::PostgresHarness::default()
-    });
 }
 
 mod pooled {
@@ -31,9 +24,4 @@ mod pooled {
         },
         without = []
     );
-    einmal_testkit::in_order_conformance!({
-        let test = std::thread::current().name().unwrap_or("conformance").to_owned();
-        let Some(pooler) = crate::common::pooler::Pooler::start(&test, "").await else { return };
-        crate::common::PostgresHarness::behind(pooler)
-    });
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use einmal::claim::Token;
 use einmal::store::queue::{
-    AcceptRequest, AmendRequest, Amendment, Entry, EntryLocation, QueueStore, Take, Taken, Verdict,
+    AcceptRequest, AmendRequest, Amendment, Entry, EntryLocation, InOrderQueue, QueueStore, Take, Taken,
+    Verdict,
 };
 use einmal_postgres::PostgresStore;
 use futures_util::future::join_all;
@@ -13,9 +14,9 @@ use futures_util::future::join_all;
 use super::{HOLDER, LEASE, drain, entry, name, take};
 use crate::common::{Schema, request};
 
-async fn take_pooled(store: &PostgresStore, worker: Token) -> Vec<Taken> {
+async fn take_in_order(store: &PostgresStore, worker: Token) -> Vec<Taken> {
     let take = Take { queue: name(), shards: Vec::new(), skip: Vec::new(), limit: 8, bytes: usize::MAX };
-    store.take_pooled(worker, take).await.unwrap().entries
+    store.take_in_order(worker, take).await.unwrap().entries
 }
 
 /// Accepts an entry that is due in a moment, and returns the request that cancels it.
@@ -32,9 +33,9 @@ async fn accept(store: &PostgresStore, order: u64) -> AmendRequest {
 /// Takes an entry in a pool, and cancels that entry.
 pub(crate) async fn take_in_pool_and_cancel(store: &PostgresStore) {
     let cancel = accept(store, 1).await;
-    store.join_pool(HOLDER, &name(), LEASE).await.unwrap().unwrap();
-    assert_eq!(take_pooled(store, HOLDER).await.len(), 1);
-    assert_eq!(store.amend(cancel).await.unwrap(), Some(true));
+    store.join_pool(HOLDER, &name(), LEASE).await.unwrap();
+    assert_eq!(take_in_order(store, HOLDER).await.len(), 1);
+    assert!(store.amend(cancel).await.unwrap());
     assert_eq!(drain(store).await, [""; 0]);
 }
 
@@ -56,7 +57,7 @@ async fn pooled_and_sharded_calls_on_the_same_entries_neither_deadlock_nor_leave
     let pooled = async |worker| {
         new.join_pool(worker, &name(), LEASE).await.unwrap();
         while !is_done.get() {
-            new.finish_pooled(&name(), retry_now(take_pooled(&new, worker).await)).await.unwrap();
+            new.finish_pooled(&name(), retry_now(take_in_order(&new, worker).await)).await.unwrap();
         }
         new.join_pool(worker, &name(), Duration::ZERO).await.unwrap();
     };
@@ -65,10 +66,10 @@ async fn pooled_and_sharded_calls_on_the_same_entries_neither_deadlock_nor_leave
             let cancel = accept(&producer, order).await;
             for delay in [0, 1, 1, 0, 1].map(Duration::from_micros) {
                 let request = AmendRequest { amendment: Amendment::Reschedule { delay }, ..cancel.clone() };
-                assert_eq!(producer.amend(request).await.unwrap(), Some(true));
+                assert!(producer.amend(request).await.unwrap());
             }
             if order % 2 == 0 {
-                assert_eq!(producer.amend(cancel).await.unwrap(), Some(true));
+                assert!(producer.amend(cancel).await.unwrap());
             }
         }
     };

@@ -1,5 +1,5 @@
 -- Joins a pool or renews the membership, or leaves with a lease of zero. The arguments are the worker, the queue and
--- the lease. It returns whether a holder of shards is not a member, and the counts.
+-- the lease. It returns the counts.
 local worker, queue, lease = argument(), queue_of(argument()), tonumber(argument())
 
 local function remove_member(member)
@@ -10,10 +10,5 @@ end
 for _, lapsed in ipairs(call('ZRANGE', queue .. 'members', '-inf', digits(now), 'BYSCORE')) do remove_member(lapsed) end
 if lease == 0 then remove_member(worker) else call('ZADD', queue .. 'members', digits(now + lease), worker) end
 
-local needs_shards = 0
-for _, holder in ipairs(unexpired(queue .. 'holders', -1)) do
-  if not call('ZSCORE', queue .. 'members', holder) then needs_shards = 1 end
-end
-respond(needs_shards)
 respond_with_counts(queue)
 return reply

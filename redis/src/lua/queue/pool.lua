@@ -1,5 +1,5 @@
--- Helpers for the scripts that take and reserve due entries of any shard. Their arguments are the worker, the queue,
--- the limit, the most bytes, and the numbers to skip. Their reply is that of take.lua.
+-- Helpers for take_in_order.lua, which reserves due entries of any shard. Its arguments are the worker, the queue,
+-- the limit, the most bytes, and the numbers to skip. Its reply is that of take.lua.
 local worker, queue, limit, max_bytes = argument(), queue_of(argument()), tonumber(argument()), tonumber(argument())
 local left_out, left_out_count, reserved = {}, 0, {}
 local emitted, bytes, MORE = 0, 0, replied + 1

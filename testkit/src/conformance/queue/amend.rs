@@ -7,7 +7,6 @@ use einmal::store::queue::{AcceptRequest, AmendRequest, Amendment, Entry, NoteRe
 
 use super::{Fixture, Harness, MINUTE, body_texts, entry, name, text, wait_verdict};
 use crate::conformance::fixture::{expect_acquired, expect_failed, expect_not_yet, immediate_release, key};
-use crate::conformance::optional::not_applicable;
 
 impl<H: Harness> Fixture<'_, H> {
     pub(super) async fn accept_entry(&self, entry: Entry) -> Entry {
@@ -32,7 +31,7 @@ impl<H: Harness> Fixture<'_, H> {
         [blocked, delayed, due, self.accept_entry(entry(4, "ready")).await]
     }
 
-    async fn amend(&self, entry: &Entry, amendment: Amendment) -> Option<bool> {
+    async fn amend(&self, entry: &Entry, amendment: Amendment) -> bool {
         let key = key("scope", text(&entry.body));
         let queue = entry.queue.clone();
         self.queue()
@@ -41,7 +40,7 @@ impl<H: Harness> Fixture<'_, H> {
             .unwrap()
     }
 
-    async fn cancel(&self, entry: &Entry) -> Option<bool> {
+    async fn cancel(&self, entry: &Entry) -> bool {
         self.amend(entry, Amendment::Cancel { retention: self.rules.retention }).await
     }
 }
@@ -51,8 +50,8 @@ pub async fn cancelled_entry_is_removed_in_any_state<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let entries = test.accept_in_every_state(&test.holder().await).await;
     for entry in &entries {
-        let Some(is_cancelled) = test.cancel(entry).await else { return not_applicable() };
-        assert_eq!((is_cancelled, test.cancel(entry).await), (true, Some(false)), "{}", text(&entry.body));
+        let is_cancelled = test.cancel(entry).await;
+        assert_eq!((is_cancelled, test.cancel(entry).await), (true, false), "{}", text(&entry.body));
     }
     let test = test.crash_if_durable().await;
     let counts = test.counts().await;
@@ -74,14 +73,12 @@ pub async fn rescheduled_entry_is_due_at_its_new_time<H: Harness>(harness: &H) {
     let entries = test.accept_in_every_state(&holder).await;
     for entry in &entries {
         let note = test.queue().note(entry.id, NoteRequest::Write("half".into())).await.unwrap();
-        let Some(is_moved) = test.amend(entry, Amendment::Reschedule { delay: 10 * MINUTE }).await else {
-            return not_applicable();
-        };
+        let is_moved = test.amend(entry, Amendment::Reschedule { delay: 10 * MINUTE }).await;
         assert!(is_moved, "{}", text(&entry.body));
         expect_not_yet(test.claim(text(&entry.body)).await);
         assert_eq!(test.queue().note(entry.id, NoteRequest::Read).await.unwrap(), note);
     }
-    assert_eq!(test.amend(&entries[0], Amendment::Reschedule { delay: Duration::ZERO }).await, Some(true));
+    assert!(test.amend(&entries[0], Amendment::Reschedule { delay: Duration::ZERO }).await);
     test.acquire("blocked").await;
     assert_eq!(body_texts(&holder.take().await), ["blocked"]);
     for _ in 0..3 {
@@ -93,31 +90,27 @@ pub async fn rescheduled_entry_is_due_at_its_new_time<H: Harness>(harness: &H) {
 /// Work that is unknown, in another queue or running is not amended, and interrupted work is not cancelled.
 pub async fn only_waiting_work_is_amended<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
-    let Some(is_cancelled) = test.cancel(&entry(1, "a")).await else { return not_applicable() };
-    assert!(!is_cancelled);
+    assert!(!test.cancel(&entry(1, "a")).await);
     let entry = test.accept_entry(entry(1, "a")).await;
-    assert_ne!(test.cancel(&Entry { queue: name("other"), ..entry.clone() }).await, Some(true));
+    assert!(!test.cancel(&Entry { queue: name("other"), ..entry.clone() }).await);
     let request = || ClaimRequest {
         rules: Rules { retention: UNTIL_OUTCOME, ..test.rules },
         ..test.started_request("a")
     };
     expect_acquired(test.send_claim(request()).await);
-    assert_ne!(test.cancel(&entry).await, Some(true));
-    assert_ne!(test.amend(&entry, Amendment::Reschedule { delay: MINUTE }).await, Some(true));
+    assert!(!test.cancel(&entry).await);
+    assert!(!test.amend(&entry, Amendment::Reschedule { delay: MINUTE }).await);
     test.expire_leases().await;
     test.apply(&expect_acquired(test.send_claim(request()).await), immediate_release()).await;
-    assert_ne!(test.cancel(&entry).await, Some(true));
+    assert!(!test.cancel(&entry).await);
     assert_eq!((test.phase("a").await, test.holder().await.take().await.len()), ("released", 1));
 }
 
-/// A store that lists delays has one for each entry, which is zero unless the entry is delayed.
+/// Each waiting entry is listed with a delay, which is zero unless the entry is delayed.
 pub async fn waiting_entries_are_listed_with_their_delays<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let [_, delayed, ..] = test.accept_in_every_state(&test.holder().await).await;
     let (page, delays) = test.queue().list_waiting(&delayed.queue, None, 100).await.unwrap();
-    if delays.is_empty() {
-        return not_applicable();
-    }
     assert_eq!(delays.len(), page.entries.len());
     for (listed, delay) in page.entries.iter().zip(delays) {
         let expected =

@@ -8,7 +8,6 @@ use einmal::store::queue::{Entry, History, ListKind, Listed};
 use super::{
     Fixture, Harness, MINUTE, body_texts, dead_letter_verdict, entry, history, name, text, wait_verdict,
 };
-use crate::conformance::optional::not_applicable;
 
 /// A dead letter retains the whole message, its reason and its history. Later entries with its ordering key can be
 /// taken.
@@ -68,14 +67,11 @@ pub async fn dead_letters_are_resent_or_discarded<H: Harness>(harness: &H) {
     assert_eq!((counts.waiting, counts.bytes, counts.dead.len(), counts.dead_bytes), (3, 20_004, 0, 0));
 }
 
-/// A store that lists the numbers of dead letters returns exactly those that exist, and never reuses one.
+/// Exactly the numbers of the existing dead letters are listed, and none is reused.
 pub async fn dead_letters_are_listed_and_read_by_number<H: Harness>(harness: &H) {
     let test = Fixture::open(harness).await;
     let queue = name("q");
-    let Some(none) = test.queue().dead_letter_numbers(&queue, 0).await.unwrap() else {
-        return not_applicable();
-    };
-    assert!(none.is_empty());
+    assert!(test.queue().dead_letter_numbers(&queue, 0).await.unwrap().is_empty());
     test.push(["late", "waiting"].map(|text| entry(1, text))).await;
     let holder = test.holder().await;
     let taken = holder.take().await;
@@ -87,7 +83,7 @@ pub async fn dead_letters_are_listed_and_read_by_number<H: Harness>(harness: &H)
 
     let mut numbers = Vec::new();
     let mut from = 0;
-    while let Some(&number) = test.queue().dead_letter_numbers(&queue, from).await.unwrap().unwrap().first() {
+    while let Some(&number) = test.queue().dead_letter_numbers(&queue, from).await.unwrap().first() {
         assert!(number >= from);
         numbers.push(number);
         from = number + 1;
@@ -96,11 +92,11 @@ pub async fn dead_letters_are_listed_and_read_by_number<H: Harness>(harness: &H)
     assert_eq!(numbers, [dead[0].number, dead[1].number]);
 
     let wanted = vec![numbers[0], taken[1].place.number, removed, numbers[1], from + 100];
-    let read = test.queue().read_dead_letters(&queue, wanted).await.unwrap().unwrap();
+    let read = test.queue().read_dead_letters(&queue, wanted).await.unwrap();
     let without_age = |row: &Listed| Listed { age: Duration::ZERO, ..row.clone() };
     let read: Vec<_> = read.iter().map(|row| row.as_ref().map(without_age)).collect();
     assert_eq!(read, [Some(without_age(&dead[0])), None, None, Some(without_age(&dead[1])), None]);
-    assert_eq!(test.queue().read_dead_letters(&name("other"), numbers).await.unwrap().unwrap(), [None, None]);
+    assert_eq!(test.queue().read_dead_letters(&name("other"), numbers).await.unwrap(), [None, None]);
 }
 
 /// Paging through a queue returns each entry once, whether it is ready, delayed, blocked or dead-lettered.

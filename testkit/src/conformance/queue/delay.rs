@@ -1,5 +1,4 @@
-//! Cases for ending an entry's delay, and for the operator's actions that build on it. They pass on a store that does
-//! not support `end_delay`.
+//! Cases for ending an entry's delay, and for the operator's actions that build on it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +12,11 @@ use einmal::relay::Outgoing;
 use einmal::store::queue::{DelayEnd, EndDelayRequest, Entry, ListKind};
 
 use super::{Fixture, Harness, Holder, MINUTE, Taken, body_texts, entry, name, text, wait_verdict};
-use crate::conformance::optional::not_applicable;
 
 const DELAY: Duration = Duration::from_secs(1800);
 
 fn request(number: u64, end: DelayEnd) -> EndDelayRequest {
     EndDelayRequest { queue: name("q"), number, order: entry(1, "").order, remaining: 2 * DELAY, end }
-}
-
-async fn open_if_supported<H: Harness>(harness: &H) -> Option<Fixture<'_, H>> {
-    let test = Fixture::open(harness).await;
-    assert!(!test.queue().end_delay(request(1, DelayEnd::Due)).await.unwrap()?);
-    Some(test)
 }
 
 async fn hold<'a>(store: &'a dyn DedupStore, queue: &str) -> Holder<'a> {
@@ -45,7 +37,8 @@ fn payloads(taken: &[Taken]) -> Vec<String> {
 
 /// The change is durable, keeps the statistics right, and works with a wrong hint.
 pub async fn only_a_delayed_entry_without_a_key_has_its_delay_ended<H: Harness>(harness: &H) {
-    let Some(test) = open_if_supported(harness).await else { return not_applicable() };
+    let test = Fixture::open(harness).await;
+    assert!(!test.queue().end_delay(request(1, DelayEnd::Due)).await.unwrap());
     let delayed = |text| Entry { delay: DELAY, ..entry(1, text) };
     test.push([delayed("removed"), delayed("due"), delayed("dead"), entry(1, "ready")]).await;
     test.accept_entry(delayed("accepted")).await;
@@ -55,7 +48,7 @@ pub async fn only_a_delayed_entry_without_a_key_has_its_delay_ended<H: Harness>(
             "dead" => (DelayEnd::DeadLetter("why".to_owned()), true),
             other => (DelayEnd::Remove, other == "removed"),
         };
-        assert_eq!(test.queue().end_delay(request(listed.number, end)).await.unwrap(), Some(expected));
+        assert_eq!(test.queue().end_delay(request(listed.number, end)).await.unwrap(), expected);
     }
     let test = test.crash_if_durable().await;
     let counts = test.counts().await;
@@ -69,7 +62,7 @@ pub async fn only_a_delayed_entry_without_a_key_has_its_delay_ended<H: Harness>(
 
 /// A message that runs early overtakes no due message of its key, and only a certain cancellation counts as applied.
 pub async fn operator_cancels_and_hurries_outbox_messages<H: Harness>(harness: &H) {
-    let Some(test) = open_if_supported(harness).await else { return not_applicable() };
+    let test = Fixture::open(harness).await;
     let store: Arc<dyn DedupStore> = Arc::new(test.store);
     let actor = Actor::new("ada", "");
     let operator = Operator::new(Arc::clone(&store));
@@ -105,7 +98,7 @@ pub async fn operator_cancels_and_hurries_outbox_messages<H: Harness>(harness: &
 
 /// Jobs that were sent through the outbox are cancelled and run early just like enqueued ones.
 pub async fn operator_cancels_and_hurries_jobs<H: Harness>(harness: &H) {
-    let Some(test) = open_if_supported(harness).await else { return not_applicable() };
+    let test = Fixture::open(harness).await;
     let store: Arc<dyn DedupStore> = Arc::new(test.store);
     let actor = Actor::new("ada", "");
     let operator = Operator::new(Arc::clone(&store));

@@ -1,6 +1,4 @@
 //! Cases for erasing the content of an outcome.
-//!
-//! A store without `erase_outcome` passes them if the call changes nothing. It need not declare that in `without`.
 
 use einmal::claim::state::{self, Change};
 use einmal::claim::{ClaimAnswer, Failing, Fence, Transition};
@@ -13,18 +11,16 @@ use crate::conformance::fixture::{
 
 impl<H: Harness> Fixture<'_, H> {
     /// Erases the outcome of `id`, and asserts that the response and the record are those of the state machine.
-    /// Returns whether the store supports the call.
-    async fn erase(&self, id: &str, generation: Fence) -> bool {
+    async fn erase(&self, id: &str, generation: Fence) {
         let before = self.record(id).await;
         let response = self.queue().erase_outcome(&key("scope", id), generation).await.unwrap();
         let (change, expected) = state::erase_outcome(before.as_ref(), generation);
-        assert_eq!(response.unwrap_or(expected), expected, "the response for {id}");
+        assert_eq!(response, expected, "the response for {id}");
         let after = match change {
-            Change::Put(erased) if response.is_some() => Some(erased),
+            Change::Put(erased) => Some(erased),
             _ => before,
         };
         assert_eq!(self.record(id).await, after, "the record of {id}");
-        response.is_some()
     }
 }
 
@@ -92,7 +88,7 @@ pub async fn duplicate_does_not_run_during_an_erasure<H: Harness>(harness: &H) {
             tokio::task::yield_now().await;
         }
     };
-    let (is_supported, ()) = futures_util::future::join(test.erase("a", claim.generation), duplicates).await;
+    futures_util::future::join(test.erase("a", claim.generation), duplicates).await;
     let result = expect_completed(test.claim("a").await).result;
-    assert_eq!(matches!(result, StoredResult::NotKept { .. }), is_supported, "{result:?}");
+    assert!(matches!(result, StoredResult::NotKept { .. }), "{result:?}");
 }

@@ -8,8 +8,7 @@ use std::time::Duration;
 use einmal::StoreErrorKind;
 use einmal::store::queue::HandoverResponse::{Behind, Busy, Finished, Known, NotBlocked, Stored};
 use einmal::store::queue::{
-    AcceptRequest, Entry, Handover, HandoverKind, HandoverResponse, History, InOrderQueue, NoteRequest,
-    Verdict, Wake,
+    AcceptRequest, Entry, Handover, HandoverKind, HandoverResponse, History, NoteRequest, Verdict, Wake,
 };
 use futures_util::future::{join, join_all};
 
@@ -46,34 +45,23 @@ fn orders(ordering_keys: impl IntoIterator<Item = u64>) -> Vec<u64> {
     ordering_keys.into_iter().map(|key| entry(key, "").order).collect()
 }
 
-impl<'h, H: Harness> Fixture<'h, H> {
-    /// Returns `None` if the store lacks the calls. That is not reported as `not_applicable`, which would fail the
-    pub(super) async fn open_in_order(harness: &'h H) -> Self {
-        let test = Self::open(harness).await;
-        assert!(test.queue().in_order().is_some(), "these cases need a queue that implements `in_order`");
-        test
-    }
-
-    pub(super) fn in_order(&self) -> &dyn InOrderQueue {
-        self.queue().in_order().unwrap()
-    }
-
+impl<H: Harness> Fixture<'_, H> {
     pub(super) async fn hand_over(&self, requests: impl Into<Vec<Handover>>) -> Vec<HandoverResponse> {
-        self.in_order().hand_over(requests.into()).await.unwrap()
+        self.queue().hand_over(requests.into()).await.unwrap()
     }
 
     pub(super) async fn blocked_count(&self) -> u64 {
-        self.in_order().count_blocked_keys(&name("q")).await.unwrap()
+        self.queue().count_blocked_keys(&name("q")).await.unwrap()
     }
 
     async fn wake(&self, keys: Wake) -> u64 {
-        self.in_order().wake(&name("q"), keys).await.unwrap()
+        self.queue().wake(&name("q"), keys).await.unwrap()
     }
 }
 
 /// A stored message is durable accepted work that keeps its counters. Handing it over again stores nothing.
 pub async fn handed_over_message_is_accepted_once<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     let failed = test.start("a").await;
     test.apply(&failed, retryable_failure(test.delay())).await;
     let mut a = retry(1, "a");
@@ -89,7 +77,7 @@ pub async fn handed_over_message_is_accepted_once<H: Harness>(harness: &H) {
     assert!(test.record("a").await.unwrap().is_accepted() && test.record("b").await.unwrap().is_accepted());
     assert!(test.queue().note(id, NoteRequest::Read).await.unwrap().is_some());
 
-    let worker = test.member().await.unwrap();
+    let worker = test.member().await;
     assert_eq!(worker.runs(&[], 9).await, []);
     test.advance(6 * MINUTE).await;
     let taken = worker.runs(&[], 9).await;
@@ -110,7 +98,7 @@ pub async fn handed_over_message_is_accepted_once<H: Harness>(harness: &H) {
 
 /// A refused request leaves no trace, and only the later requests of its own ordering key are behind it.
 pub async fn refused_handover_is_not_overtaken<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     let stored = retry(2, "stored");
     test.hand_over([stored.clone()]).await;
     test.run_to_pending_dead_letter("pending").await;
@@ -139,7 +127,7 @@ pub async fn refused_handover_is_not_overtaken<H: Harness>(harness: &H) {
 
 /// A duplicate of a finished message, or one with different content, neither blocks its key nor stops later requests.
 pub async fn finished_or_conflicting_message_holds_no_key<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     test.run_to_completion("done", "").await;
     test.run_to_dead_letter("dead").await;
     let mut other = retry(1, "a");
@@ -153,7 +141,7 @@ pub async fn finished_or_conflicting_message_holds_no_key<H: Harness>(harness: &
 
 /// A placeholder blocks its key without changing or creating a record.
 pub async fn placeholder_blocks_its_key_and_keeps_its_record<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     test.run_to_dead_letter("dead").await;
     let before = test.record("dead").await;
     let placeholder = |key, id| Handover { kind: HandoverKind::Placeholder, ..retry(key, id) };
@@ -167,7 +155,7 @@ pub async fn placeholder_blocks_its_key_and_keeps_its_record<H: Harness>(harness
 
 /// A redrive adds an entry with the ID of its placeholder under another ordering key. Each is removed separately.
 pub async fn placeholder_outlives_the_entry_of_its_redrive<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     test.run_to_dead_letter("dead").await;
     let placeholder = Handover { kind: HandoverKind::Placeholder, ..retry(1, "dead") };
     let redrive = AcceptRequest {
@@ -179,7 +167,7 @@ pub async fn placeholder_outlives_the_entry_of_its_redrive<H: Harness>(harness: 
     test.hand_over([placeholder, follower(1, "a")]).await;
     test.queue().accept(vec![redrive]).await.unwrap();
     let test = test.crash_if_durable().await;
-    let worker = test.member().await.unwrap();
+    let worker = test.member().await;
     for body in ["redriven", "dead", "a"] {
         let taken = worker.runs(&[], 9).await;
         assert_eq!(body_texts(&taken), [body]);
@@ -191,7 +179,7 @@ pub async fn placeholder_outlives_the_entry_of_its_redrive<H: Harness>(harness: 
 
 /// Later handovers make their key due neither earlier nor later. A holder of shards can run them.
 pub async fn handover_keeps_the_time_of_a_blocked_key<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     let holder = test.holder().await;
     test.hand_over([retry(1, "a"), follower(1, "b")]).await;
     test.hand_over([due_retry(1, "c")]).await;
@@ -206,7 +194,7 @@ pub async fn messages_are_handed_over_all_or_none<H: Harness>(harness: &H) {
     let test = Fixture::open_if_bounded(harness, Bounds { max_keys: 2, max_keys_per_scope: 2 }).await;
     let Some(test) = test else { return not_applicable() };
     let requests = [retry(1, "a"), follower(1, "b"), retry(2, "c")];
-    let error = test.in_order().hand_over(requests.to_vec()).await.unwrap_err();
+    let error = test.queue().hand_over(requests.to_vec()).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
     assert_eq!(
         (test.phase("a").await, test.counts().await.waiting, test.blocked_count().await),
@@ -217,7 +205,7 @@ pub async fn messages_are_handed_over_all_or_none<H: Harness>(harness: &H) {
 
 /// Workers that hand over one message at the same time store it once.
 pub async fn concurrent_handovers_store_one_entry<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     let request = retry(1, "a");
     let responses = join_all((0..8).map(|_| test.hand_over([request.clone()]))).await.concat();
     let count = |wanted| responses.iter().filter(|response| **response == wanted).count();
@@ -226,8 +214,8 @@ pub async fn concurrent_handovers_store_one_entry<H: Harness>(harness: &H) {
 
 /// A follower that arrives as its key is released is either refused, or stored where a take finds it.
 pub async fn follower_that_races_with_the_release_is_not_stranded<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let worker = test.member().await.unwrap();
+    let test = Fixture::open(harness).await;
+    let worker = test.member().await;
     for round in 0..20 {
         test.hand_over([due_retry(1, &format!("a{round}"))]).await;
         let first = worker.runs(&[], 9).await;
@@ -248,19 +236,19 @@ pub async fn follower_that_races_with_the_release_is_not_stranded<H: Harness>(ha
 
 /// The pages have every blocked key, due or not, even if other keys are released in between.
 pub async fn blocked_keys_are_listed_and_counted<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     let request =
         |key: u64| if key < 100 { due_retry(key, &key.to_string()) } else { retry(key, &key.to_string()) };
     test.hand_over((0..200).map(request).collect::<Vec<_>>()).await;
     let test = test.crash_if_durable().await;
-    let worker = test.member().await.unwrap();
+    let worker = test.member().await;
     let released = worker.runs(&[], 50).await;
     test.push([entry(200, "ready")]).await;
     assert_eq!(test.blocked_count().await, 200);
     let mut listed = BTreeSet::new();
     let mut after = None;
     for index in 0..1000 {
-        let page = test.in_order().blocked_keys(&name("q"), after, 30).await.unwrap();
+        let page = test.queue().blocked_keys(&name("q"), after, 30).await.unwrap();
         assert!(page.orders.len() <= 30);
         listed.extend(page.orders);
         if index == 0 {
@@ -274,23 +262,23 @@ pub async fn blocked_keys_are_listed_and_counted<H: Harness>(harness: &H) {
     listed.extend(released.iter().map(|taken| taken.place.order));
     assert_eq!((listed, after), (orders(0..200).into_iter().collect(), None));
     assert_eq!(test.blocked_count().await, 200 - released.len() as u64);
-    assert_eq!(test.in_order().count_blocked_keys(&name("other")).await.unwrap(), 0);
-    assert!(test.in_order().blocked_keys(&name("other"), None, 9).await.unwrap().orders.is_empty());
+    assert_eq!(test.queue().count_blocked_keys(&name("other")).await.unwrap(), 0);
+    assert!(test.queue().blocked_keys(&name("other"), None, 9).await.unwrap().orders.is_empty());
 }
 
 /// Keys are woken soonest first or by their hash, durably. Only `Wake::Keys` ends a requested delay.
 pub async fn waking_makes_keys_due_unless_they_are_postponed<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     let after = |minutes: u32, key, id| Handover { delay: minutes * MINUTE, ..retry(key, id) };
     let postponed = Handover { history: history(1), ..retry(1, "postponed") };
     test.hand_over([postponed, after(40, 2, "d"), after(30, 3, "c"), after(10, 4, "a"), after(20, 5, "b")])
         .await;
     assert_next_due(&test, MINUTE..=5 * MINUTE).await;
-    assert_eq!(test.in_order().wake(&name("other"), Wake::Soonest(9)).await.unwrap(), 0);
+    assert_eq!(test.queue().wake(&name("other"), Wake::Soonest(9)).await.unwrap(), 0);
     assert_eq!((test.wake(Wake::Soonest(0)).await, test.wake(Wake::Soonest(1)).await), (0, 1));
     assert_next_due(&test, Duration::ZERO..=Duration::ZERO).await;
     let test = test.crash_if_durable().await;
-    let worker = test.member().await.unwrap();
+    let worker = test.member().await;
     let mut held = worker.runs(&[], 9).await;
     for keys in [
         Wake::Soonest(1),
@@ -311,15 +299,15 @@ pub async fn waking_makes_keys_due_unless_they_are_postponed<H: Harness>(harness
 
 /// Checks the time until the next entry is due, if the store reports it.
 async fn assert_next_due<H: Harness>(test: &Fixture<'_, H>, expected: RangeInclusive<Duration>) {
-    let found = test.in_order().__private_next_due(&[name("other"), name("q")]).await.unwrap();
+    let found = test.queue().__private_next_due(&[name("other"), name("q")]).await.unwrap();
     let is_right = matches!(found[..], [other, due] if other == Duration::MAX && expected.contains(&due));
     assert!(is_right || found.is_empty(), "the next entry is due in {expected:?}, not {found:?}");
 }
 
 /// The first entry of each blocked key is read with its history, its key's delay and the number of its followers.
 pub async fn first_entries_of_blocked_keys_are_read<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let read = async || test.in_order().first_entries(&name("q"), orders([2, 3, 1])).await.unwrap();
+    let test = Fixture::open(harness).await;
+    let read = async || test.queue().first_entries(&name("q"), orders([2, 3, 1])).await.unwrap();
     assert_eq!(read().await, [None, None, None]);
     test.hand_over([retry(1, "a"), follower(1, "b"), follower(1, "c"), due_retry(2, "d")]).await;
     let found = read().await;

@@ -1,5 +1,4 @@
-//! Cases for taking entries in the order of their keys. They pass on a store without
-//! [`InOrderQueue`](einmal::store::queue::InOrderQueue).
+//! Cases for taking entries in the order of their keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -17,7 +16,6 @@ use super::{
     wait_verdict,
 };
 use crate::conformance::fixture::{completion, settle_request};
-use crate::conformance::optional::not_applicable;
 
 fn split_runs(taken: &[Taken]) -> impl Iterator<Item = &[Taken]> {
     taken.chunk_by(|one, other| one.place.order == other.place.order)
@@ -26,9 +24,9 @@ fn split_runs(taken: &[Taken]) -> impl Iterator<Item = &[Taken]> {
 impl Holder<'_> {
     /// Returns the next runs, and checks their number and length.
     pub(super) async fn runs(&self, skipped: &[Taken], limit: usize) -> Vec<Taken> {
-        let queue = self.queue.in_order().unwrap();
         for _ in 0..1000 {
-            let batch = queue.take_in_order(self.token, self.take_request(skipped, limit)).await.unwrap();
+            let batch =
+                self.queue.take_in_order(self.token, self.take_request(skipped, limit)).await.unwrap();
             let mut keys = BTreeSet::new();
             for run in split_runs(&batch.entries) {
                 assert!(
@@ -65,9 +63,9 @@ impl Holder<'_> {
 
 /// A retry starts without its successors, which follow once its outcome has removed it.
 pub async fn retry_is_taken_without_its_successors<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let one = test.member().await.unwrap();
-    let other = test.member().await.unwrap();
+    let test = Fixture::open(harness).await;
+    let one = test.member().await;
+    let other = test.member().await;
     test.hand_over([due_retry(1, "a"), follower(1, "b"), follower(1, "c")]).await;
     let a = one.runs(&[], 9).await;
     assert_eq!(body_texts(&a), ["a"]);
@@ -81,9 +79,9 @@ pub async fn retry_is_taken_without_its_successors<H: Harness>(harness: &H) {
 
 /// The limit counts runs. A run ends at its maximum length, at the byte limit, and before an entry that is in use.
 pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let one = test.member().await.unwrap();
-    let other = test.member().await.unwrap();
+    let test = Fixture::open(harness).await;
+    let one = test.member().await;
+    let other = test.member().await;
     for key in 0..2 {
         let followers = (0..=MAX_RUN).map(|index| follower(key, &format!("{key}-{index:02}")));
         test.hand_over(
@@ -93,11 +91,8 @@ pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
     }
     one.complete(&one.runs(&[], 2).await).await;
     assert_eq!(one.runs(&[], 2).await.len(), 2 * MAX_RUN);
-    let small = test
-        .in_order()
-        .take_in_order(one.token, Take { bytes: 6, ..one.take_request(&[], 9) })
-        .await
-        .unwrap();
+    let small =
+        test.queue().take_in_order(one.token, Take { bytes: 6, ..one.take_request(&[], 9) }).await.unwrap();
     assert_eq!((small.entries.len(), small.more), (2, true));
     let run = one.runs(&[], 1).await;
     let other_run = other.runs(&[], 9).await;
@@ -110,9 +105,9 @@ pub async fn runs_respect_their_limits<H: Harness>(harness: &H) {
 
 /// An entry that is added or becomes due while its predecessor runs starts on no worker, even beside a holder.
 pub async fn entry_added_during_a_run_waits_for_it<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let one = test.member().await.unwrap();
-    let other = test.member().await.unwrap();
+    let test = Fixture::open(harness).await;
+    let one = test.member().await;
+    let other = test.member().await;
     test.holder().await;
     test.push([Entry { delay: MINUTE, ..entry(1, "c") }, entry(1, "a")]).await;
     let a = one.runs(&[], 9).await;
@@ -127,8 +122,8 @@ pub async fn entry_added_during_a_run_waits_for_it<H: Harness>(harness: &H) {
 
 /// A backlog behind a running or failed entry is read once, and delays no other key after that.
 pub async fn backlog_of_one_key_delays_no_other<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let worker = test.member().await.unwrap();
+    let test = Fixture::open(harness).await;
+    let worker = test.member().await;
     test.push([entry(1, "running"), entry(2, "failed")]).await;
     let first = worker.runs(&[], 2).await;
     worker.finish_pooled(&first[1], wait_verdict(30 * MINUTE)).await;
@@ -138,30 +133,29 @@ pub async fn backlog_of_one_key_delays_no_other<H: Harness>(harness: &H) {
     worker.complete(&a).await;
     assert_eq!(worker.runs(&first[..1], 1).await, []);
     test.push([entry(4, "b")]).await;
-    let next =
-        test.in_order().take_in_order(worker.token, worker.take_request(&first[..1], 1)).await.unwrap();
+    let next = test.queue().take_in_order(worker.token, worker.take_request(&first[..1], 1)).await.unwrap();
     assert_eq!((body_texts(&next.entries), test.blocked_count().await), (vec!["b"], 2));
 }
 
 /// Due keys leave half of a take to ready entries.
 pub async fn due_keys_share_a_take_with_ready_entries<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     test.hand_over((0..9).map(|key| due_retry(key, &key.to_string())).collect::<Vec<_>>()).await;
     test.push((10..19).map(|key| entry(key, "ready"))).await;
-    let taken = test.member().await.unwrap().runs(&[], 4).await;
+    let taken = test.member().await.runs(&[], 4).await;
     assert_eq!((taken.len(), taken.iter().filter(|taken| taken.body == "ready").count()), (4, 2));
 }
 
 /// A worker that has no slot for retries hands them back. However many are due, they share each take with the keys that
 /// are blocked only by their own backlog.
 pub async fn due_retries_do_not_hide_a_healthy_backlog<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     test.hand_over([due_retry(99, "recovers"), follower(99, "follower")]).await;
     test.advance(MINUTE).await;
     test.hand_over((0..40).map(|key| due_retry(key, &key.to_string())).collect::<Vec<_>>()).await;
     test.advance(MINUTE).await;
     test.push((0..6 * MAX_RUN as u64).map(|index| entry(50 + index % 2, "healthy"))).await;
-    let worker = test.member().await.unwrap();
+    let worker = test.member().await;
     // A store may block a backlog only once a take has read several of its entries.
     worker.runs(&[], 9).await;
     let mut completed = 0;
@@ -176,8 +170,8 @@ pub async fn due_retries_do_not_hide_a_healthy_backlog<H: Harness>(harness: &H) 
 
 /// The verdicts of a run can arrive out of order, and that of a finished entry can be lost.
 pub async fn entry_can_wait_before_its_predecessor_is_removed<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let worker = test.member().await.unwrap();
+    let test = Fixture::open(harness).await;
+    let worker = test.member().await;
     for ([first, a, b, c], is_lost) in [(["0", "1", "2", "3"], false), (["4", "5", "6", "7"], true)] {
         test.hand_over([due_retry(1, first), follower(1, a), follower(1, b), follower(1, c)]).await;
         worker.complete(&worker.runs(&[], 1).await).await;
@@ -197,37 +191,35 @@ pub async fn entry_can_wait_before_its_predecessor_is_removed<H: Harness>(harnes
 
 /// After a worker and the store have crashed, a key continues with its first unfinished entry.
 pub async fn order_survives_a_crash<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     test.push([entry(1, "a"), entry(1, "b")]).await;
-    test.member().await.unwrap().runs(&[], 9).await;
+    test.member().await.runs(&[], 9).await;
     test.push([entry(1, "c")]).await;
     let test = test.crash_if_durable().await;
     test.advance(LEASE + MINUTE).await;
-    assert_eq!(body_texts(&test.member().await.unwrap().drain().await), ["a", "b", "c"]);
+    assert_eq!(body_texts(&test.member().await.drain().await), ["a", "b", "c"]);
 }
 
-/// Entries that an unordered take has handed back are still taken in order.
-pub async fn order_holds_after_an_unordered_take<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let old = test.member().await.unwrap();
-    let worker = test.member().await.unwrap();
+/// Entries that a holder of shards has read are still taken in order.
+pub async fn order_holds_after_a_take_from_shards<H: Harness>(harness: &H) {
+    let test = Fixture::open(harness).await;
+    let worker = test.member().await;
     test.push([entry(1, "a"), entry(1, "b"), entry(1, "c")]).await;
-    let taken = old.next(&[], 9).await;
-    old.next(&taken[..1], 0).await;
-    assert_eq!(worker.runs(&[], 9).await, []);
-    old.complete(&taken[..1]).await;
+    let taken = test.holder().await.take().await;
+    assert_eq!(worker.runs(&taken[..1], 9).await, []);
+    worker.complete(&taken[..1]).await;
     assert_eq!(body_texts(&worker.drain().await), ["b", "c"]);
 }
 
 /// Workers take concurrently, and complete, fail, keep or hand back their runs at random. A key is never on two
 /// workers, and every run begins with its key's first entry.
 pub async fn concurrent_workers_keep_the_order_of_each_key<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     let mut random = StdRng::seed_from_u64(1);
     let mut model = BTreeMap::<u64, VecDeque<_>>::new();
     let mut workers = Vec::new();
     for _ in 0..3 {
-        workers.push((test.member().await.unwrap(), Vec::<Taken>::new()));
+        workers.push((test.member().await, Vec::<Taken>::new()));
     }
     for round in 0..40 {
         let entries: Vec<_> = (0..5).map(|_| entry(random.random_range(0..8), "a")).collect();
@@ -266,8 +258,8 @@ pub async fn concurrent_workers_keep_the_order_of_each_key<H: Harness>(harness: 
 
 /// An entry is amended without its order hash. Its key becomes due only if it was the first entry.
 pub async fn amending_the_first_entry_makes_its_key_due<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
-    let worker = test.member().await.unwrap();
+    let test = Fixture::open(harness).await;
+    let worker = test.member().await;
     let cancel = Amendment::Cancel { retention: MINUTE };
     for ([a, b, c], amendment) in
         [(["1", "2", "3"], cancel), (["4", "5", "6"], Amendment::Reschedule { delay: LEASE })]
@@ -283,9 +275,7 @@ pub async fn amending_the_first_entry_makes_its_key_due<H: Harness>(harness: &H)
                 order: 0,
                 amendment,
             };
-            let Some(is_amended) = test.queue().amend(request).await.unwrap() else {
-                return not_applicable();
-            };
+            let is_amended = test.queue().amend(request).await.unwrap();
             assert_eq!((is_amended, body_texts(&worker.drain().await)), (true, due), "{amendment:?}");
         }
     }

@@ -51,7 +51,7 @@ async fn process<H: Harness>(test: &Fixture<'_, H>, worker: &Holder<'_>, run: &[
 
 /// No call fails, every message runs once and in order, and nothing is left behind.
 pub async fn racing_producers_and_workers_keep_the_order<H: Harness>(harness: &H) {
-    let test = Fixture::open_in_order(harness).await;
+    let test = Fixture::open(harness).await;
     let rounds = 15;
     let began = Instant::now();
     let done: Vec<_> = (0..KEYS).map(|_| AtomicU64::new(0)).collect();
@@ -59,13 +59,13 @@ pub async fn racing_producers_and_workers_keep_the_order<H: Harness>(harness: &H
     let done = &done;
     let producers = (0..3).map(|first| produce(test, (first..KEYS).step_by(3).collect(), rounds));
     let workers = (1..=4).map(|limit| async move {
-        let worker = test.member().await.unwrap();
+        let worker = test.member().await;
         while done.iter().any(|done| done.load(SeqCst) < rounds) {
             assert!(began.elapsed() < 2 * MINUTE, "entries are stranded: {done:?}");
             let taken = worker.runs(&[], limit).await;
             let runs = taken.chunk_by(|one, other| one.place.order == other.place.order);
             join_all(runs.map(|run| process(test, &worker, run, done))).await;
-            test.in_order().wake(&name("q"), Wake::Soonest(2)).await.unwrap();
+            test.queue().wake(&name("q"), Wake::Soonest(2)).await.unwrap();
             sleep(Duration::from_millis(1)).await;
         }
     });

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use einmal::claim::{Phase, SettleAnswer, SettleRequest, Token};
+use einmal::claim::{Fence, Phase, SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, BlockedKeysPage, Counts, Entry, EntryId, EntryLocation, FirstEntry,
-    Handover, HandoverKind, HandoverResponse, History, InOrderQueue, ListKind, Listed, NoteRequest, Page,
-    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict, Wake,
+    AcceptAnswer, AcceptRequest, AmendRequest, BlockedKeysPage, Counts, EndDelayRequest, Entry, EntryId,
+    EntryLocation, FirstEntry, Handover, HandoverKind, HandoverResponse, History, InOrderQueue, ListKind,
+    Listed, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
+    TakenBatch, Verdict, Wake,
 };
-use einmal::{DedupStore, StoreError};
+use einmal::{DedupKey, DedupStore, StoreError};
 
 use crate::checks;
 use crate::database::now_or_panic;
@@ -29,10 +30,6 @@ impl World {
         self.store.queue().unwrap()
     }
 
-    fn in_order(&self) -> &dyn InOrderQueue {
-        self.queue().in_order().unwrap()
-    }
-
     pub(crate) fn has_entry(&self, id: EntryId) -> bool {
         now_or_panic(self.queue().note(id, NoteRequest::Read)).unwrap().is_some()
     }
@@ -43,16 +40,16 @@ impl World {
             return HandoverResponse::Known;
         }
         if handover.kind == HandoverKind::Placeholder {
-            return now_or_panic(self.in_order().hand_over(vec![handover.clone()])).unwrap()[0];
+            return now_or_panic(self.queue().hand_over(vec![handover.clone()])).unwrap()[0];
         }
-        let blocked = now_or_panic(self.in_order().blocked_keys(&entry.queue, None, 1000)).unwrap();
+        let blocked = now_or_panic(self.queue().blocked_keys(&entry.queue, None, 1000)).unwrap();
         if handover.kind == HandoverKind::Follower && !blocked.orders.contains(&entry.order) {
             return HandoverResponse::NotBlocked;
         }
         match self.database.accept(&handover.request) {
             Some(AcceptAnswer::Accepted(_)) => {
                 let entry_only = Handover { kind: HandoverKind::Placeholder, ..handover.clone() };
-                now_or_panic(self.in_order().hand_over(vec![entry_only])).unwrap()[0]
+                now_or_panic(self.queue().hand_over(vec![entry_only])).unwrap()[0]
             }
             Some(AcceptAnswer::Known(record))
                 if matches!(record.phase, Phase::Completed(_) | Phase::Failed(_)) =>
@@ -65,7 +62,7 @@ impl World {
 
     fn hand_over(&self, requests: &[Handover]) -> Vec<HandoverResponse> {
         if self.scenario.inbox.is_none() {
-            return now_or_panic(self.in_order().hand_over(requests.to_vec())).unwrap();
+            return now_or_panic(self.queue().hand_over(requests.to_vec())).unwrap();
         }
         let mut stopped = BTreeSet::new();
         let respond = |handover: &Handover| {
@@ -119,7 +116,7 @@ impl InOrderQueue for Connection {
     }
 
     async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.call(self.world.in_order().take_in_order(worker, take)).await
+        self.call(self.world.queue().take_in_order(worker, take)).await
     }
 
     async fn blocked_keys(
@@ -128,19 +125,19 @@ impl InOrderQueue for Connection {
         after: Option<u64>,
         limit: usize,
     ) -> Result<BlockedKeysPage> {
-        self.call(self.world.in_order().blocked_keys(queue, after, limit)).await
+        self.call(self.world.queue().blocked_keys(queue, after, limit)).await
     }
 
     async fn count_blocked_keys(&self, queue: &QueueName) -> Result<u64> {
-        self.call(self.world.in_order().count_blocked_keys(queue)).await
+        self.call(self.world.queue().count_blocked_keys(queue)).await
     }
 
     async fn first_entries(&self, queue: &QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>> {
-        self.call(self.world.in_order().first_entries(queue, orders)).await
+        self.call(self.world.queue().first_entries(queue, orders)).await
     }
 
     async fn __private_next_due(&self, queues: &[QueueName]) -> Result<Vec<Duration>> {
-        self.call(self.world.in_order().__private_next_due(queues)).await
+        self.call(self.world.queue().__private_next_due(queues)).await
     }
 
     async fn __private_next_with_id(
@@ -149,15 +146,15 @@ impl InOrderQueue for Connection {
         id: EntryId,
         after: u64,
     ) -> Result<Option<(Listed, Duration)>> {
-        self.call(self.world.in_order().__private_next_with_id(queue, id, after)).await
+        self.call(self.world.queue().__private_next_with_id(queue, id, after)).await
     }
 
     async fn prioritize(&self, queue: &QueueName, orders: Vec<u64>) -> Result<()> {
-        self.call(self.world.in_order().prioritize(queue, orders)).await
+        self.call(self.world.queue().prioritize(queue, orders)).await
     }
 
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
-        self.call(self.world.in_order().wake(queue, keys)).await
+        self.call(self.world.queue().wake(queue, keys)).await
     }
 }
 
@@ -225,6 +222,35 @@ impl QueueStore for Connection {
         self.world.queue().list(queue, kind, after, limit).await
     }
 
+    async fn list_waiting(
+        &self,
+        queue: &QueueName,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<(Page, Vec<Duration>)> {
+        self.world.queue().list_waiting(queue, after, limit).await
+    }
+
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {
+        self.world.queue().dead_letter_numbers(queue, from).await
+    }
+
+    async fn read_dead_letters(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<Vec<Option<Listed>>> {
+        self.world.queue().read_dead_letters(queue, numbers).await
+    }
+
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<bool> {
+        self.world.queue().end_delay(request).await
+    }
+
+    async fn amend(&self, request: AmendRequest) -> Result<bool> {
+        self.world.queue().amend(request).await
+    }
+
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<bool> {
+        self.world.queue().erase_outcome(key, generation).await
+    }
+
     async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64> {
         self.world.queue().resend(queue, numbers).await
     }
@@ -233,20 +259,12 @@ impl QueueStore for Connection {
         self.world.queue().discard(queue, numbers).await
     }
 
-    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
+    async fn join_pool(&self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Counts> {
         self.call(self.world.queue().join_pool(worker, queue, lease)).await
-    }
-
-    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.call(self.world.queue().take_pooled(worker, take)).await
     }
 
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         let queue = queue.clone();
         self.write(move |world, _| now_or_panic(world.queue().finish_pooled(&queue, verdicts))).await
-    }
-
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        Some(self)
     }
 }

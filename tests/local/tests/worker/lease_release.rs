@@ -4,16 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
-use einmal::claim::{SettleAnswer, SettleRequest, Token};
+use einmal::claim::Token;
 use einmal::jobs::Jobs;
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use einmal::relay::Relay;
 use einmal::store::LocalState;
-use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, Counts, Entry, EntryId, EntryLocation, History, ListKind, NoteRequest, Page,
-    Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
-};
+use einmal::store::queue::{Counts, QueueName, QueueStore, ShardAssignment};
 use einmal::worker::Lanes;
 use einmal::{Clock, Context, DedupStore, Failure, MemoryConfig, MemoryStore, StoreError};
 use einmal_test_support::hooks::{Hooked, Hooks};
@@ -87,12 +83,15 @@ impl Server {
         let queues: BTreeSet<_> = self.calls.lock().unwrap().iter().cloned().collect();
         for queue in &queues {
             let pool = self.store.join_pool(Token::random(), queue, Duration::ZERO).await.unwrap();
-            assert!(pool.is_some_and(|counts| !counts.is_held), "{queue:?} is held: {:?}", self.delayed);
+            assert!(!pool.is_held, "{queue:?} has a member: {:?}", self.delayed);
+            let successor = self.store.hold(Token::random(), vec![(queue.clone(), LEASE)]).await.unwrap();
+            assert_eq!(successor[0].leases.len(), 1, "{queue:?} has a holder: {:?}", self.delayed);
         }
         queues.len()
     }
 }
 
+#[async_trait::async_trait]
 impl Hooks for Server {
     fn wrapped(&self) -> &dyn DedupStore {
         &self.store
@@ -102,48 +101,20 @@ impl Hooks for Server {
         self.store.local_state()
     }
 
-    fn queue(&self) -> Option<&dyn QueueStore> {
-        Some(self)
+    fn hooks_queue(&self) -> bool {
+        true
     }
-}
 
-/// Implements `QueueStore`, and forwards the listed methods unchanged.
-macro_rules! forward {
-    ($($method:ident($($arg:ident: $kind:ty),*) -> $result:ty;)+) => {
-        #[async_trait::async_trait]
-        impl QueueStore for Server {
-            async fn hold(&self, who: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
-                let store = self.store.clone();
-                self.acquire(queues[0].0.clone(), async move { store.hold(who, queues).await }).await
-            }
+    async fn hold(&self, who: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {
+        let store = self.store.clone();
+        self.acquire(queues[0].0.clone(), async move { store.hold(who, queues).await }).await
+    }
 
-            async fn join_pool(&self, who: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>> {
-                let (store, name) = (self.store.clone(), queue.clone());
-                let call = async move { store.join_pool(who, &name, lease).await };
-                if lease.is_zero() { call.await } else { self.acquire(queue.clone(), call).await }
-            }
-
-            $(async fn $method(&self, $($arg: $kind),*) -> $result {
-                QueueStore::$method(&self.store, $($arg),*).await
-            })+
-        }
-    };
-}
-
-forward! {
-    settle_with(requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>>;
-    push(entries: Vec<Entry>) -> Result<()>;
-    accept(requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>>;
-    release(holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()>;
-    take(take: Take) -> Result<TakenBatch>;
-    take_pooled(worker: Token, take: Take) -> Result<TakenBatch>;
-    finish(queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>>;
-    note(id: EntryId, request: NoteRequest) -> Result<Option<Progress>>;
-    bury(entry: Entry, reason: String, history: History) -> Result<()>;
-    look() -> Result<Vec<Counts>>;
-    list(queue: &QueueName, kind: ListKind, after: Option<Bytes>, limit: usize) -> Result<Page>;
-    resend(queue: &QueueName, numbers: Vec<u64>) -> Result<u64>;
-    discard(queue: &QueueName, numbers: Vec<u64>) -> Result<u64>;
+    async fn join_pool(&self, who: Token, queue: &QueueName, lease: Duration) -> Result<Counts> {
+        let (store, name) = (self.store.clone(), queue.clone());
+        let call = async move { store.join_pool(who, &name, lease).await };
+        if lease.is_zero() { call.await } else { self.acquire(queue.clone(), call).await }
+    }
 }
 
 #[tokio::test]

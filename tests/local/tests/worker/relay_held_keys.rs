@@ -242,7 +242,7 @@ async fn queue_commands_and_waking_do_not_end_a_hold() {
         assert!(matches!(change, Ok(EntryChange::Refused(_))), "{change:?}");
     }
 
-    let in_order = world.queue().in_order().unwrap();
+    let in_order = world.queue();
     let orders = in_order.blocked_keys(&out(), None, 9).await.unwrap().orders;
     assert_eq!(in_order.wake(&out(), Wake::Keys(orders)).await.unwrap(), 1);
     assert_eq!(world.confirmed_after(60 * SECOND).await, ["b-1"]);

@@ -146,7 +146,7 @@ impl Shop {
         let store = self.store.queue().unwrap();
         let take = Take { queue: queue.clone(), shards: vec![], skip: vec![], limit: 99, bytes: 1 << 20 };
         self.rig.clock.advance(5 * MINUTE);
-        let taken = store.take_pooled(einmal::claim::Token::random(), take).await.unwrap().entries;
+        let taken = store.take_in_order(einmal::claim::Token::random(), take).await.unwrap().entries;
         assert!(!taken.is_empty());
         let verdicts = taken.iter().map(|entry| (entry.place, verdict.clone())).collect();
         store.finish_pooled(&queue, verdicts).await.unwrap();

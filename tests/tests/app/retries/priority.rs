@@ -14,7 +14,7 @@ use einmal_services::{Service as Server, address_or_skip, redis};
 
 async fn assert_prioritizes(store: &dyn DedupStore) {
     let (name, queue) = (QueueName::new("q").unwrap(), store.queue().unwrap());
-    let in_order = queue.in_order().unwrap();
+    let in_order = queue;
     for (id, order, failures, seconds) in
         [("old", 1, 9, 0), ("first", 2, 1, 0), ("follower", 2, 0, 0), ("not-due", 3, 1, 3600)]
     {

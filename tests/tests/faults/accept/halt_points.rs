@@ -4,21 +4,15 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use bytes::Bytes;
-use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest, Token};
+use einmal::claim::{Claim, ClaimAnswer, ClaimRequest, SettleAnswer};
 use einmal::store::LocalState;
-use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, AmendRequest, Counts, Entry, EntryId, EntryLocation, History, InOrderQueue,
-    ListKind, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore, ShardAssignment, Take,
-    TakenBatch, Verdict,
-};
+use einmal::store::queue::{AcceptAnswer, AcceptRequest};
 use einmal::{DedupKey, DedupStore, StoreError, TransactionalStore, TxAnswer};
 use einmal_test_support::hooks::{Hooks, TxHooks};
 use futures_util::{StreamExt, stream};
@@ -114,12 +108,6 @@ pub(super) struct HaltingStore<S> {
     pub(super) syncs_starts: bool,
 }
 
-impl<S: DedupStore> HaltingStore<S> {
-    fn inner_queue(&self) -> &dyn QueueStore {
-        self.store.queue().unwrap()
-    }
-}
-
 #[async_trait]
 impl<S: DedupStore> Hooks for HaltingStore<S> {
     fn wrapped(&self) -> &dyn DedupStore {
@@ -130,8 +118,16 @@ impl<S: DedupStore> Hooks for HaltingStore<S> {
         self.store.local_state()
     }
 
-    fn queue(&self) -> Option<&dyn QueueStore> {
-        Some(self)
+    fn hooks_queue(&self) -> bool {
+        true
+    }
+
+    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
+        let keys = Vec::from_iter(requests.iter().map(|request| request.key.clone()));
+        self.halt.halt_if_selected(Step::BeforeWrite, &keys).await;
+        let responses = self.wrapped_queue().accept(requests).await?;
+        self.halt.halt_if_selected(Step::AfterWrite, &keys).await;
+        Ok(responses)
     }
 
     async fn claim_many(&self, requests: Vec<ClaimRequest>) -> Vec<Result<ClaimAnswer, StoreError>> {
@@ -157,115 +153,5 @@ impl<S: TransactionalStore> TxHooks for HaltingStore<S> {
         if matches!(response, TxAnswer::Settled(SettleAnswer::Applied(_))) {
             self.halt.halt_if_selected(Step::AfterCommit, std::slice::from_ref(&claim.key)).await;
         }
-    }
-}
-
-#[async_trait]
-impl<S: DedupStore> QueueStore for HaltingStore<S> {
-    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
-        let keys = Vec::from_iter(requests.iter().map(|request| request.key.clone()));
-        self.halt.halt_if_selected(Step::BeforeWrite, &keys).await;
-        let responses = self.inner_queue().accept(requests).await?;
-        self.halt.halt_if_selected(Step::AfterWrite, &keys).await;
-        Ok(responses)
-    }
-
-    async fn settle_with(
-        &self,
-        requests: Vec<(SettleRequest, QueueChanges)>,
-    ) -> Vec<Result<SettleAnswer, StoreError>> {
-        self.inner_queue().settle_with(requests).await
-    }
-
-    async fn push(&self, entries: Vec<Entry>) -> Result<(), StoreError> {
-        self.inner_queue().push(entries).await
-    }
-
-    async fn hold(
-        &self,
-        by: Token,
-        queues: Vec<(QueueName, Duration)>,
-    ) -> Result<Vec<ShardAssignment>, StoreError> {
-        self.inner_queue().hold(by, queues).await
-    }
-
-    async fn release(
-        &self,
-        by: Token,
-        queue: &QueueName,
-        shards: Option<Vec<u32>>,
-    ) -> Result<(), StoreError> {
-        self.inner_queue().release(by, queue, shards).await
-    }
-
-    async fn take(&self, take: Take) -> Result<TakenBatch, StoreError> {
-        self.inner_queue().take(take).await
-    }
-
-    async fn finish(
-        &self,
-        queue: &QueueName,
-        dispositions: Vec<(EntryLocation, Verdict)>,
-    ) -> Result<Vec<bool>, StoreError> {
-        self.inner_queue().finish(queue, dispositions).await
-    }
-
-    async fn join_pool(
-        &self,
-        worker: Token,
-        queue: &QueueName,
-        lease: Duration,
-    ) -> Result<Option<Counts>, StoreError> {
-        self.inner_queue().join_pool(worker, queue, lease).await
-    }
-
-    async fn take_pooled(&self, worker: Token, take: Take) -> Result<TakenBatch, StoreError> {
-        self.inner_queue().take_pooled(worker, take).await
-    }
-
-    async fn finish_pooled(
-        &self,
-        queue: &QueueName,
-        verdicts: Vec<(EntryLocation, Verdict)>,
-    ) -> Result<(), StoreError> {
-        self.inner_queue().finish_pooled(queue, verdicts).await
-    }
-
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        self.inner_queue().in_order()
-    }
-
-    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>, StoreError> {
-        self.inner_queue().amend(request).await
-    }
-
-    async fn note(&self, id: EntryId, request: NoteRequest) -> Result<Option<Progress>, StoreError> {
-        self.inner_queue().note(id, request).await
-    }
-
-    async fn bury(&self, entry: Entry, reason: String, history: History) -> Result<(), StoreError> {
-        self.inner_queue().bury(entry, reason, history).await
-    }
-
-    async fn look(&self) -> Result<Vec<Counts>, StoreError> {
-        self.inner_queue().look().await
-    }
-
-    async fn list(
-        &self,
-        queue: &QueueName,
-        list_kind: ListKind,
-        after: Option<Bytes>,
-        limit: usize,
-    ) -> Result<Page, StoreError> {
-        self.inner_queue().list(queue, list_kind, after, limit).await
-    }
-
-    async fn resend(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError> {
-        self.inner_queue().resend(queue, numbers).await
-    }
-
-    async fn discard(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<u64, StoreError> {
-        self.inner_queue().discard(queue, numbers).await
     }
 }

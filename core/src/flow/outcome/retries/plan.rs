@@ -170,8 +170,7 @@ fn backoff(flow: &Flow, tries: u32, age: Duration, limit: Duration, max: Option<
     let mut delay = jittered(&*flow.clock, ceiling.min(max.unwrap_or(Duration::MAX)), 0.5..1.0);
     let left = limit.saturating_sub(age);
     // Nothing counts the messages that wait at their broker, or could end their delays early.
-    let is_counted = flow.retries.waits_in_store()
-        && flow.client.store.queue().is_some_and(|queue| queue.in_order().is_some());
+    let is_counted = flow.retries.waits_in_store() && flow.client.store.queue().is_some();
     if tries >= FIRST_STRETCHED_RETRY && is_counted && max.is_none() {
         // Full jitter lets some keys retry soon, and they discover the end of an outage for the others.
         let spread = (2 * RETRY_INTERVAL).saturating_mul(flow.schedule.blocked_keys()).min(MAX_STRETCH);

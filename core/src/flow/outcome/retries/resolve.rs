@@ -55,7 +55,7 @@ pub(crate) enum Runner {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoreSupport {
     pub(crate) name: &'static str,
-    pub(crate) has_ordered_queue: bool,
+    pub(crate) has_queue: bool,
     /// Whether an acknowledged message in it survives a restart of the machine, and the replacement of a container.
     pub(crate) is_persistent: bool,
     pub(crate) is_shared: bool,
@@ -71,7 +71,7 @@ impl StoreSupport {
         let syncs_late = store.local_state().is_some_and(LocalState::syncs_late);
         Self {
             name: capabilities.name,
-            has_ordered_queue: store.queue().is_some_and(|queue| queue.in_order().is_some()),
+            has_queue: store.queue().is_some(),
             is_persistent: (capabilities.durable || syncs_late)
                 && disk.is_none_or(|disk| disk.volatile_directory.is_none()),
             is_shared: capabilities.shared,
@@ -131,7 +131,7 @@ pub(crate) enum AtBroker {
     StrictOrder,
     Fifo,
     Reply,
-    NoOrderedQueue,
+    NoQueue,
     VolatileStore,
 }
 
@@ -172,9 +172,8 @@ pub(crate) fn resolve(
     store: &StoreSupport,
 ) -> Result<RetrySettings, InvalidSetting> {
     let durable = match choices.durable {
-        Some(Some(_)) if !store.has_ordered_queue && runner != Runner::Harness => {
-            let problem =
-                format!("needs a store with an ordered queue, which the {} store lacks", store.name);
+        Some(Some(_)) if !store.has_queue && runner != Runner::Harness => {
+            let problem = format!("needs a store with a queue, which the {} store lacks", store.name);
             return Err(InvalidSetting::new("durable_retries", problem));
         }
         Some(chosen) => chosen,
@@ -217,8 +216,7 @@ pub(crate) fn resolve(
 fn storing(overtake: bool, choices: &RetryChoices, runner: Runner, store: &StoreSupport) -> Storing {
     // The restarts that use up a message's deliveries would also empty a store that ends with its process or container.
     let outlives_worker = store.is_persistent || store.is_shared;
-    let at_broker =
-        if store.has_ordered_queue && outlives_worker { Storing::NearLimit } else { Storing::Never };
+    let at_broker = if store.has_queue && outlives_worker { Storing::NearLimit } else { Storing::Never };
     match runner {
         Runner::Jobs => Storing::Always,
         // Another worker, or the next one, could get the later messages of a key, and would not know that it is held.
@@ -226,7 +224,7 @@ fn storing(overtake: bool, choices: &RetryChoices, runner: Runner, store: &Store
         _ if choices.is_strict => at_broker,
         _ if choices.durable.flatten().is_some_and(DurableRetries::asks_for_store) => Storing::Always,
         Runner::ReplyingConsumer => at_broker,
-        _ if store.has_ordered_queue && store.is_persistent => Storing::Always,
+        _ if store.has_queue && store.is_persistent => Storing::Always,
         _ => at_broker,
     }
 }
@@ -236,8 +234,8 @@ const fn why_at_broker(choices: &RetryChoices, runner: Runner, store: &StoreSupp
         _ if choices.is_strict => AtBroker::StrictOrder,
         Runner::FifoConsumer => AtBroker::Fifo,
         Runner::ReplyingConsumer => AtBroker::Reply,
-        _ if store.has_ordered_queue => AtBroker::VolatileStore,
-        _ => AtBroker::NoOrderedQueue,
+        _ if store.has_queue => AtBroker::VolatileStore,
+        _ => AtBroker::NoQueue,
     }
 }
 
@@ -249,8 +247,7 @@ fn resolve_durable(
 ) -> Result<Durable, InvalidSetting> {
     let overtake = chosen.overtake.unwrap_or(false);
     let storing = storing(overtake, choices, runner, store);
-    let can_hold =
-        storing == Storing::Always && store.has_ordered_queue && runner != Runner::ReplyingConsumer;
+    let can_hold = storing == Storing::Always && store.has_queue && runner != Runner::ReplyingConsumer;
     let holds_by_default = choices.asks_for_order && can_hold && !overtake && !choices.may_lose_dead_letters;
     let dead_letter_holds_key = chosen.dead_letter_holds_key.unwrap_or(holds_by_default);
     if let Some(limit) = chosen.limit {

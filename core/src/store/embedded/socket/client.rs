@@ -36,6 +36,7 @@ use crate::store::queue::{
 use crate::store::steps::{StepPage, StepStore, StepWrite, StoredStep};
 use crate::store::{
     Capabilities, DedupStore, ExpireRequest, ExpiredPage, Purged, RecordPage, RecordQuery, Stats,
+    missing_response,
 };
 
 type Result<T> = std::result::Result<T, StoreError>;
@@ -134,6 +135,11 @@ impl SocketStore {
 
     async fn request<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
         self.pool.run_blocking(move |pool| pool.exchange(&frame(&request)?)).await
+    }
+
+    /// Sends a request whose response the protocol wraps in an `Option`, which is never `None`.
+    async fn request_wrapped<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
+        self.request::<Option<T>>(request).await?.ok_or_else(missing_response)
     }
 
     /// Sends a batch request with this number of `items`. If the whole request fails, each item gets the error.
@@ -396,28 +402,20 @@ impl QueueStore for SocketStore {
         self.request(Request::List(queue.clone(), list_kind, after, limit)).await
     }
 
-    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Option<Vec<u64>>> {
-        self.request(Request::DeadLetterNumbers(queue.clone(), from)).await
+    async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {
+        self.request_wrapped(Request::DeadLetterNumbers(queue.clone(), from)).await
     }
 
-    async fn read_dead_letters(
-        &self,
-        queue: &QueueName,
-        numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>> {
-        self.request(Request::ReadDeadLetters(queue.clone(), numbers)).await
+    async fn read_dead_letters(&self, queue: &QueueName, numbers: Vec<u64>) -> Result<Vec<Option<Listed>>> {
+        self.request_wrapped(Request::ReadDeadLetters(queue.clone(), numbers)).await
     }
 
     async fn __private_read_dead_letter_starts(
         &self,
         queue: &QueueName,
         numbers: Vec<u64>,
-    ) -> Result<Option<Vec<Option<Listed>>>> {
-        match self.request(Request::ReadDeadLetterStarts(queue.clone(), numbers.clone())).await {
-            // A worker of 0.1.10 does not know this request.
-            Err(_) => self.read_dead_letters(queue, numbers).await,
-            rows => rows,
-        }
+    ) -> Result<Vec<Option<Listed>>> {
+        self.request_wrapped(Request::ReadDeadLetterStarts(queue.clone(), numbers)).await
     }
 
     async fn list_waiting(
@@ -437,24 +435,24 @@ impl QueueStore for SocketStore {
         self.request(Request::Discard(queue.clone(), numbers)).await
     }
 
+    async fn join_pool(&self, _: Token, _: &QueueName, _: Duration) -> Result<Counts> {
+        self.refuse("join_pool")
+    }
+
     async fn finish_pooled(&self, queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()> {
         self.request(Request::FinishPooled(queue.clone(), verdicts)).await
     }
 
-    fn in_order(&self) -> Option<&dyn InOrderQueue> {
-        Some(self)
+    async fn end_delay(&self, request: EndDelayRequest) -> Result<bool> {
+        self.request_wrapped(Request::EndDelay(request)).await
     }
 
-    async fn end_delay(&self, request: EndDelayRequest) -> Result<Option<bool>> {
-        self.request(Request::EndDelay(request)).await
+    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<bool> {
+        self.request_wrapped(Request::EraseOutcome(key.clone(), generation)).await
     }
 
-    async fn erase_outcome(&self, key: &DedupKey, generation: Fence) -> Result<Option<bool>> {
-        self.request(Request::EraseOutcome(key.clone(), generation)).await
-    }
-
-    async fn amend(&self, request: AmendRequest) -> Result<Option<bool>> {
-        self.request(Request::Amend(request)).await
+    async fn amend(&self, request: AmendRequest) -> Result<bool> {
+        self.request_wrapped(Request::Amend(request)).await
     }
 }
 
@@ -510,5 +508,10 @@ impl InOrderQueue for SocketStore {
 
     async fn wake(&self, queue: &QueueName, keys: Wake) -> Result<u64> {
         self.request(Request::Wake(queue.clone(), keys)).await
+    }
+
+    /// The protocol has no such request, so the keys stay in the order in which they became due.
+    async fn prioritize(&self, _: &QueueName, _: Vec<u64>) -> Result<()> {
+        Ok(())
     }
 }

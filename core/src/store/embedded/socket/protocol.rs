@@ -44,7 +44,7 @@ pub(super) const GREETING: Greeting = Greeting { magic: *b"einmal", version: VER
 /// The engine's name and the store's `max_value`, or the reason why the connection is refused.
 pub(super) type Welcome = Response<(String, usize)>;
 
-/// New variants go last, because a variant is encoded as its position.
+/// New variants go last and unused ones stay, because a variant is encoded as its position.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
     Get(DedupKey),
@@ -68,8 +68,7 @@ pub(super) enum Request {
     ListWaiting(QueueName, Option<Bytes>, usize),
     FinishPooled(QueueName, Vec<(EntryLocation, Verdict)>),
     EndDelay(EndDelayRequest),
-    /// Only the command of 0.1.10 sends this and `HasSteps`.
-    HasInOrder,
+    Unused21,
     HandOver(Vec<Handover>),
     BlockedKeys(QueueName, Option<u64>, usize),
     CountBlockedKeys(QueueName),
@@ -78,7 +77,7 @@ pub(super) enum Request {
     ExpireCompleted(crate::store::ExpireRequest),
     KeysLeft,
     Backup,
-    HasSteps,
+    Unused30,
     ReadSteps(DedupKey),
     WriteStep(Box<Claim>, StepWrite),
     RemoveSteps(Vec<(DedupKey, Fence)>),

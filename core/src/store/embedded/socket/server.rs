@@ -208,7 +208,6 @@ fn greet(connection: &mut DeadlineStream<'_>, welcome: &Welcome) -> io::Result<(
 /// Executes `request` and returns the encoded response frame.
 async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreError> {
     let queue = store.queue().ok_or_else(no_queue_error)?;
-    let in_order = || queue.in_order().ok_or_else(no_queue_error);
     let steps =
         || store.steps().ok_or_else(|| StoreError::new(StoreErrorKind::Misuse, "this store has no steps"));
     match request {
@@ -218,17 +217,21 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
         Request::Stats => single_response(store.stats().await?),
         Request::KeysLeft => single_response(store.stats().await?.keys_left),
         Request::Backup => Err(StoreError::new(StoreErrorKind::Misuse, "a backup has no single response")),
+        Request::Unused21 | Request::Unused30 => Err(StoreError::new(
+            StoreErrorKind::Misuse,
+            "this command is too old: use that of the worker's release",
+        )),
         Request::Forget(key) => single_response(store.forget(&key).await?),
         Request::ExpireCompleted(request) => single_response(store.expire_completed(request).await?),
         Request::Force(key, retention) => single_response(store.force(&key, retention).await?),
         Request::Claim(requests) => batch_response(store.claim_many(requests).await),
         Request::Settle(requests) => batch_response(store.settle_many(requests).await),
         Request::Accept(requests) => single_response(queue.accept(requests).await?),
-        Request::EndDelay(request) => single_response(queue.end_delay(request).await?),
+        Request::EndDelay(request) => single_response(Some(queue.end_delay(request).await?)),
         Request::EraseOutcome(key, generation) => {
-            single_response(queue.erase_outcome(&key, generation).await?)
+            single_response(Some(queue.erase_outcome(&key, generation).await?))
         }
-        Request::Amend(request) => single_response(queue.amend(request).await?),
+        Request::Amend(request) => single_response(Some(queue.amend(request).await?)),
         Request::Note(id, note_request) => single_response(queue.note(id, note_request).await?),
         Request::DeadLetter(entry, reason, history) => {
             single_response(queue.bury(entry, reason, history).await?)
@@ -239,31 +242,27 @@ async fn run(store: &dyn DedupStore, request: Request) -> Result<Vec<u8>, StoreE
             single_response(queue.list(&name, list_kind, after, limit).await?)
         }
         Request::DeadLetterNumbers(name, from) => {
-            single_response(queue.dead_letter_numbers(&name, from).await?)
+            single_response(Some(queue.dead_letter_numbers(&name, from).await?))
         }
         Request::ReadDeadLetters(name, numbers) => {
-            single_response(queue.read_dead_letters(&name, numbers).await?)
+            single_response(Some(queue.read_dead_letters(&name, numbers).await?))
         }
         Request::ReadDeadLetterStarts(name, numbers) => {
-            single_response(queue.__private_read_dead_letter_starts(&name, numbers).await?)
+            single_response(Some(queue.__private_read_dead_letter_starts(&name, numbers).await?))
         }
         Request::ListWaiting(name, after, limit) => {
             single_response(queue.list_waiting(&name, after, limit).await?)
         }
         Request::FinishPooled(name, verdicts) => single_response(queue.finish_pooled(&name, verdicts).await?),
-        Request::HasInOrder => single_response(queue.in_order().map(|_| ())),
-        Request::HandOver(requests) => single_response(in_order()?.hand_over(requests).await?),
+        Request::HandOver(requests) => single_response(queue.hand_over(requests).await?),
         Request::BlockedKeys(name, after, limit) => {
-            single_response(in_order()?.blocked_keys(&name, after, limit).await?)
+            single_response(queue.blocked_keys(&name, after, limit).await?)
         }
-        Request::CountBlockedKeys(name) => single_response(in_order()?.count_blocked_keys(&name).await?),
-        Request::FirstEntries(name, orders) => {
-            single_response(in_order()?.first_entries(&name, orders).await?)
-        }
-        Request::Wake(name, keys) => single_response(in_order()?.wake(&name, keys).await?),
+        Request::CountBlockedKeys(name) => single_response(queue.count_blocked_keys(&name).await?),
+        Request::FirstEntries(name, orders) => single_response(queue.first_entries(&name, orders).await?),
+        Request::Wake(name, keys) => single_response(queue.wake(&name, keys).await?),
         Request::Resend(name, numbers) => single_response(queue.resend(&name, numbers).await?),
         Request::Discard(name, numbers) => single_response(queue.discard(&name, numbers).await?),
-        Request::HasSteps => single_response(store.steps().map(|_| ())),
         Request::ReadSteps(key) => single_response(steps()?.read_steps(&key).await?),
         Request::WriteStep(claim, step) => single_response(steps()?.write_step(&claim, step).await?),
         Request::RemoveSteps(keys) => single_response(steps()?.remove_steps(keys).await?),

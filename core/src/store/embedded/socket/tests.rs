@@ -7,7 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
-use super::protocol::{DeadlineStream, GREETING, Greeting, MAX_GREETING, Request, Response, Welcome, frame};
+use super::protocol::{DeadlineStream, GREETING, Greeting, MAX_GREETING, Request, Welcome, frame};
 use super::server::MAX_CONNECTIONS;
 use super::{SocketStore, file};
 use crate::error::StoreErrorKind;
@@ -122,17 +122,18 @@ async fn garbage_closes_its_connection_and_slow_clients_block_nothing() {
     open(dir.path()).await;
 }
 
-/// The command of 0.1.10 sends these bytes when it connects, and hides waiting messages and steps without a response.
+/// Commands and workers of other releases depend on these bytes.
 #[tokio::test]
-async fn worker_confirms_that_it_has_ordered_queues_and_steps() {
+async fn requests_keep_their_numbers_and_responses_their_options() {
     let dir = tempfile::tempdir().unwrap();
     let _store = open(dir.path()).await;
     let stream = connect_raw(dir.path());
     let mut connection = DeadlineStream::new(&stream, TIMEOUT);
     connection.send(&GREETING).unwrap();
-    for request in [21, 30] {
-        connection.write_all(&[0, 0, 0, 1, request]).unwrap();
-        assert_eq!(connection.receive::<Response<Option<()>>>(MAX_GREETING).unwrap().unwrap(), Some(()));
+    // The three reads by number, for the queue `q`, each get `Ok(Some([]))`.
+    for request in [16, 17, 37] {
+        connection.write_all(&[0, 0, 0, 4, request, 1, b'q', 0]).unwrap();
+        assert_eq!(connection.receive::<[u8; 3]>(MAX_GREETING).unwrap(), [0, 1, 0], "{request}");
     }
 }
 

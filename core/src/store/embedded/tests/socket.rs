@@ -76,8 +76,8 @@ async fn the_queue_is_read_and_changed_through_the_socket() {
     let first = client.list(&name, ListKind::Dead, None, 1).await.unwrap();
     assert_eq!(first, store.list(&name, ListKind::Dead, None, 1).await.unwrap());
     let second = client.list(&name, ListKind::Dead, first.next, 1).await.unwrap();
-    let numbers = client.dead_letter_numbers(&name, 0).await.unwrap().unwrap();
-    let read = client.read_dead_letters(&name, numbers).await.unwrap().unwrap();
+    let numbers = client.dead_letter_numbers(&name, 0).await.unwrap();
+    let read = client.read_dead_letters(&name, numbers).await.unwrap();
     assert_eq!(read, [&first.entries, &second.entries].map(|entries| entries.first().cloned()));
     assert_eq!(client.resend(&name, vec![first.entries[0].number]).await.unwrap(), 1);
     assert_eq!(client.discard(&name, vec![second.entries[0].number]).await.unwrap(), 1);

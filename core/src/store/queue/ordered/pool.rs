@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{QueueAccess, QueueLists, Queues, Result, Rows};
+use super::{QueueAccess, Queues, Result};
 use crate::claim::{Fence, Token};
 use crate::clock::Timestamp;
 use crate::store::queue::{Counts, EntryLocation, QueueName, Shard, Take, TakenBatch, Verdict};
@@ -28,43 +28,20 @@ impl QueueAccess<'_> {
         members
     }
 
-    pub(crate) fn join_pool(
-        &mut self,
-        worker: Token,
-        queue: &QueueName,
-        lease: Duration,
-    ) -> Result<Option<Counts>> {
+    pub(crate) fn join_pool(&mut self, worker: Token, queue: &QueueName, lease: Duration) -> Result<Counts> {
         let now = self.now;
         let until = self.now.after(lease);
-        let holder =
-            self.queues.leases.get(queue).filter(|lease| now < lease.until).map(|lease| lease.holder);
         let members = self.members(queue);
         match members.iter_mut().find(|member| member.worker == worker) {
             Some(member) => member.until = until,
             None => members.push(Member { worker, until, reserved: Vec::new() }),
         }
-        if holder.is_some_and(|holder| members.iter().all(|member| member.worker != holder)) {
-            return Ok(None);
-        }
         let is_held = self.queues.has_member(queue, now);
         let (lists, rows) = self.lists(queue);
-        lists.counts(rows, queue.clone(), is_held, now).map(Some)
+        lists.counts(rows, queue.clone(), is_held, now)
     }
 
-    pub(crate) fn take_pooled(&mut self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.take_and_reserve(worker, take, QueueLists::take)
-    }
-
-    pub(crate) fn take_in_order(&mut self, worker: Token, take: Take) -> Result<TakenBatch> {
-        self.take_and_reserve(worker, take, QueueLists::take_in_order)
-    }
-
-    fn take_and_reserve(
-        &mut self,
-        worker: Token,
-        mut take: Take,
-        read: impl FnOnce(&mut QueueLists, &mut dyn Rows, &Take, Shard, Timestamp) -> Result<TakenBatch>,
-    ) -> Result<TakenBatch> {
+    pub(crate) fn take_in_order(&mut self, worker: Token, mut take: Take) -> Result<TakenBatch> {
         let members = self.members(&take.queue);
         if let Some(member) = members.iter_mut().find(|member| member.worker == worker) {
             member.reserved.retain(|number| take.skip.binary_search(number).is_ok());
@@ -78,7 +55,7 @@ impl QueueAccess<'_> {
         take.skip.sort_unstable();
         let now = self.now;
         let (lists, rows) = self.lists(&take.queue);
-        let batch = read(lists, rows, &take, Shard { number: 0, fence: Fence::default() }, now)?;
+        let batch = lists.take_in_order(rows, &take, Shard { number: 0, fence: Fence::default() }, now)?;
         if let Some(member) = self.members(&take.queue).iter_mut().find(|member| member.worker == worker) {
             member.reserved.extend(batch.entries.iter().map(|taken| taken.place.number));
         }

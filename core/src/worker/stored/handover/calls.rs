@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 use super::unsynced::Write;
-use super::{Handovers, ordered_queue};
+use super::{Handovers, queue_store};
 use crate::cancellation::Stop;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Flow;
@@ -121,7 +121,7 @@ impl Handovers {
                 .collect();
             split::share(&flow.client.timed(), entries).await?;
             let requests = groups.iter().flat_map(|group| &group.requests).cloned().collect();
-            let responses = ordered_queue(flow)?.hand_over(requests).await?;
+            let responses = queue_store(flow)?.hand_over(requests).await?;
             if responses.len() == count { Ok(responses.into_iter()) } else { Err(missing_response()) }
         };
         // On a new server, the entry would get ahead of the lost messages of its key.

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::{means_nothing_stored, ordered_queue};
+use super::{means_nothing_stored, queue_store};
 use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::message::delivery::Position;
@@ -145,7 +145,7 @@ impl HeldKeys {
     }
 
     async fn read(&self, flow: &Flow, number: LoadNumber) -> Result<(), StoreError> {
-        let queue = ordered_queue(flow)?;
+        let queue = queue_store(flow)?;
         let client = &flow.client;
         let mut after = None;
         loop {

@@ -27,8 +27,8 @@ impl Obstacle {
             AtBroker::Reply => {
                 "it must stay at its broker for its reply (with `unordered()`, it would delay no other message)"
             }
-            AtBroker::NoOrderedQueue => {
-                "the store has no ordered queue (a Redis Cluster needs `Placement::OneNode` for one)"
+            AtBroker::NoQueue => {
+                "the store has no queue (a Redis Cluster needs `Placement::OneNode` for one)"
             }
             AtBroker::VolatileStore => {
                 "the store is not durable (it would wait in PostgreSQL, in sled or fjall on a persistent volume, or in a \
@@ -64,7 +64,7 @@ impl InFlight {
         Disposition::Later { why, retry_after }
     }
 
-    /// Reports the retry of a lane's head if the store has no ordered queue, so that no handover has done that.
+    /// Reports the retry of a lane's head if the store has no queue, so that no handover has done that.
     pub(in crate::worker) fn report_retry_without_handover(&mut self, due_in: Duration) {
         let retries = &self.shared.flow.retries;
         if self.shared.handover.is_none() && retries.durable.is_some() && !self.message.is_queued() {

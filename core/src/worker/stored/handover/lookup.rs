@@ -15,7 +15,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use super::ordered_queue;
+use super::queue_store;
 use crate::cancellation::Stop;
 use crate::error::StoreError;
 use crate::worker::Shared;
@@ -63,7 +63,7 @@ pub(in crate::worker) async fn find_free_keys(
     let flow = &*shared.flow;
     let mut free = HashSet::new();
     let Some(handovers) = &shared.handover else { return Ok(free) };
-    let call = ordered_queue(flow)?.first_entries(&flow.queue, orders.clone());
+    let call = queue_store(flow)?.first_entries(&flow.queue, orders.clone());
     let entries = tokio::select! {
         biased;
         () = closing.requested() => return Ok(free),

@@ -30,8 +30,6 @@ pub(super) struct QueueAck {
     pub(super) in_flight: Arc<InFlightEntries>,
     pub(super) entry: Arc<QueuedEntry>,
     pub(super) permit: Option<Arc<Permit>>,
-    /// Whether the entry was taken from the pool, and so without a fencing token.
-    pub(super) is_pooled: bool,
     /// Whether later entries of its key may be waiting for the end of this one.
     pub(super) ends_run: bool,
     /// The delay with which the entry has returned to the store.
@@ -50,8 +48,7 @@ impl QueueAck {
     }
 
     fn finish(&self, verdict: Verdict) -> oneshot::Receiver<()> {
-        let is_pooled = self.is_pooled || self.in_flight.taken.is_pooled();
-        self.in_flight.finish((self.entry.place, verdict), is_pooled, self.entry.run.server)
+        self.in_flight.finish((self.entry.place, verdict), self.entry.run.server)
     }
 
     pub(super) fn finish_in_background(self, verdict: Verdict) {

@@ -11,7 +11,6 @@ use super::{InFlightEntries, QueueSource, Role};
 use crate::dead_letter::DeadLetterReason;
 use crate::flow::Message;
 use crate::flow::outcome::retries::placeholder;
-use crate::health::IssueKind;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::Identity;
@@ -26,12 +25,7 @@ use crate::worker::Assignment;
 use crate::worker::input::erased::ErasedIncoming;
 
 impl QueueSource<'_> {
-    pub(super) fn decode_group(
-        &self,
-        group: Group,
-        is_pooled: bool,
-        server: Option<ServerId>,
-    ) -> Vec<ErasedIncoming> {
+    pub(super) fn decode_group(&self, group: Group, server: Option<ServerId>) -> Vec<ErasedIncoming> {
         let lane = group.lane;
         let mut arrived = Vec::new();
         for entries in group.runs {
@@ -39,7 +33,7 @@ impl QueueSource<'_> {
             let count = entries.len();
             for (index, entry) in entries.into_iter().enumerate() {
                 let ends = (index == 0, index + 1 == count);
-                let incoming = self.decode(entry, &run, ends, group.permit.clone(), is_pooled);
+                let incoming = self.decode(entry, &run, ends, group.permit.clone());
                 arrived.extend(incoming.map(|incoming| (index, incoming)));
             }
         }
@@ -57,7 +51,6 @@ impl QueueSource<'_> {
         run: &Arc<EntryRun>,
         (is_first, is_last): (bool, bool),
         permit: Option<Arc<Permit>>,
-        is_pooled: bool,
     ) -> Option<ErasedIncoming> {
         let InFlightEntries { store, queue, taken, .. } = &*self.in_flight;
         let now = store.clock.monotonic();
@@ -92,7 +85,7 @@ impl QueueSource<'_> {
                     .is_some_and(|decoded| !self.shared.flow.origins.may_read(decoded.delivery.position())),
             follows_consumers: self.gate.is_some(),
             run: Arc::clone(run),
-            waits_in_store: self.is_durable() || run.lane.is_some(),
+            waits_in_store: self.is_durable(),
             history: Mutex::new(history),
             store: store.clone(),
             queue: queue.clone(),
@@ -107,7 +100,6 @@ impl QueueSource<'_> {
             in_flight: Arc::clone(&self.in_flight),
             entry: Arc::clone(&entry),
             permit,
-            is_pooled,
             ends_run: is_last && has_order,
             due_in: None,
             is_finished: false,
@@ -118,9 +110,6 @@ impl QueueSource<'_> {
             ack.dead_letter(DeadLetterReason::Unreadable.code());
             return None;
         };
-        if has_order && self.role == Role::Jobs && key_and_fingerprint.is_some() {
-            self.report_order();
-        }
         let (key, fingerprint) = match key_and_fingerprint {
             Some(key_and_fingerprint) => key_and_fingerprint,
             None => (
@@ -137,15 +126,5 @@ impl QueueSource<'_> {
         let message = Message::from_queue((self.prepare)(restore_settled_mark(delivery)), identity, entry);
         let assignment = Assignment { closing: run.closing.clone(), ..Assignment::default() };
         Some(ErasedIncoming { message, assignment, ack: Box::new(ack) })
-    }
-
-    /// Reports whether the jobs of this queue keep their order.
-    fn report_order(&self) {
-        let reason = self.in_flight.store.in_order().is_none().then(|| {
-            "jobs with an ordering key run in no particular order, because the store has no ordered queue: \
-             implement `QueueStore::in_order`"
-                .to_owned()
-        });
-        self.shared.health.issue(IssueKind::JobOrder).set_degraded(reason);
     }
 }

@@ -83,7 +83,7 @@ impl QueueSource<'_> {
             if let Verdict::Wait { delay, .. } = &verdict {
                 delays.push(*delay);
             }
-            writes.push(self.in_flight.finish((place, verdict), /* is_pooled */ true, server));
+            writes.push(self.in_flight.finish((place, verdict), server));
         }
         let results = join_all(writes).await;
         delays.into_iter().for_each(|delay| self.in_flight.schedule.expect_due(delay));

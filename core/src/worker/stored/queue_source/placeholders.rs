@@ -131,10 +131,8 @@ impl InFlightEntries {
             operator.refresh_dead_letters(&self.queue, &mut cached.by_number, |row| row.id).await?;
             cached.ids = cached.by_number.values().copied().collect();
             cached.read = (number, store.clock.monotonic());
-            if let Some(queue) = store.in_order() {
-                let blocked = store.call(queue.count_blocked_keys(&self.queue)).await?;
-                held_keys.store(blocked.min(cached.ids.len() as u64), Ordering::Relaxed);
-            }
+            let blocked = store.call(store.queue_store()?.count_blocked_keys(&self.queue)).await?;
+            held_keys.store(blocked.min(cached.ids.len() as u64), Ordering::Relaxed);
         }
         Ok(cached.ids.contains(&id))
     }

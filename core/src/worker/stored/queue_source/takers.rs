@@ -1,10 +1,10 @@
-//! The three ways to take entries: a consumer's stored messages, jobs from a pool, and either from shards.
+//! The two ways to take entries from a pool: a consumer's stored messages, and jobs.
 
 use super::demand::{Demand, Need, SWEEP_INTERVAL};
 use super::next::{self, Capacity, Choice, Kind};
 use super::runs::{self, Group, Run};
 use super::share::{FreeSlots, Share};
-use super::{InFlightEntries, MAX_BATCH, MAX_BATCH_BYTES, QueueSource, Role, lock};
+use super::{InFlightEntries, MAX_BATCH, MAX_BATCH_BYTES, QueueSource, Role};
 use crate::error::StoreError;
 use crate::health::QueueIssueKind;
 use crate::queue_format::DecodedEntry;
@@ -32,35 +32,14 @@ impl From<TakenBatch> for Batch {
 impl QueueSource<'_> {
     fn request(&self, skip: Vec<u64>, limit: usize) -> Take {
         let queue = self.in_flight.queue.clone();
-        let shards = lock(&self.shards).clone();
-        Take { queue, shards, skip, limit, bytes: MAX_BATCH_BYTES }
-    }
-
-    pub(super) async fn take_from_shards(&self) -> Result<TakenBatch, StoreError> {
-        let InFlightEntries { store, taken, .. } = &*self.in_flight;
-        let mut take = self.request(taken.to_skip(store.clock.monotonic()), MAX_BATCH);
-        if self.role == Role::Consumer {
-            // The intake applies no backpressure to these entries.
-            let limits = self.shared.budget.limits();
-            let (count, bytes, _) = self.shared.budget.usage();
-            let is_full = !take.skip.is_empty() && (count >= limits.deliveries || bytes >= limits.bytes);
-            take.limit = if is_full { 0 } else { MAX_BATCH.min(limits.deliveries) };
-        }
-        if take.shards.is_empty() || take.limit == 0 {
-            return Ok(TakenBatch::default());
-        }
-        store.call(store.queue_store()?.take(take)).await
+        Take { queue, shards: Vec::new(), skip, limit, bytes: MAX_BATCH_BYTES }
     }
 
     async fn take_from_pool(&self, take: Take) -> Result<TakenBatch, StoreError> {
         let store = &self.in_flight.store;
         let bytes = take.bytes;
-        match store.in_order() {
-            Some(queue) => {
-                Ok(runs::limit(store.call(queue.take_in_order(self.holder.token, take)).await?, bytes))
-            }
-            None => store.call(store.queue_store()?.take_pooled(self.holder.token, take)).await,
-        }
+        let batch = store.call(store.queue_store()?.take_in_order(self.holder.token, take)).await?;
+        Ok(runs::limit(batch, bytes))
     }
 
     pub(super) async fn hand_back(&self) -> Result<(), StoreError> {
@@ -88,8 +67,8 @@ impl QueueSource<'_> {
     ) -> Result<(Vec<(Kind, Run)>, bool), StoreError> {
         let InFlightEntries { store, queue, taken, schedule, .. } = &*self.in_flight;
         let first_retries = schedule.recent().take_overdue(retry_runs.min(limit), store.clock.monotonic());
-        if let Some(in_order) = store.in_order().filter(|_| !first_retries.is_empty())
-            && let Err(error) = store.call(in_order.prioritize(queue, first_retries)).await
+        if !first_retries.is_empty()
+            && let Err(error) = store.call(store.queue_store()?.prioritize(queue, first_retries)).await
         {
             tracing::debug!(%error, "first retries can't be moved ahead of other retries");
         }
@@ -223,14 +202,12 @@ impl QueueSource<'_> {
         can_receive: bool,
     ) -> Result<Option<Batch>, StoreError> {
         let InFlightEntries { store, taken, .. } = &*self.in_flight;
-        let take = |limit| self.take_from_pool(self.request(taken.to_skip(store.clock.monotonic()), limit));
         demand.sweep();
         self.hand_back().await?;
         let per_slot = self.runs_per_slot();
         let retry_runs = share.free_slots().retries.saturating_mul(per_slot);
         let need = match demand.need() {
             _ if !can_receive => return Ok(None),
-            Need::Entries(limit) if store.in_order().is_none() => return Ok(Some(take(limit).await?.into())),
             Need::Entries(limit) => {
                 // The store gives half of the limit to due retries, even if none of them may start.
                 let wanted = if retry_runs == 0 { 2 * limit } else { limit };
@@ -250,7 +227,8 @@ impl QueueSource<'_> {
                 Need::Time(SWEEP_INTERVAL)
             }
             Need::Probe => {
-                let mut batch = take(MAX_BATCH).await?;
+                let take = self.request(taken.to_skip(store.clock.monotonic()), MAX_BATCH);
+                let mut batch = self.take_from_pool(take).await?;
                 batch.more |= batch.entries.len() > 1;
                 demand.select_probe(&mut batch.entries);
                 return Ok(Some(batch.into()));

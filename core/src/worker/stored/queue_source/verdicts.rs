@@ -22,25 +22,19 @@ struct Pending {
 }
 
 impl InFlightEntries {
-    /// Starts to apply `verdict`. The receiver gets a value if the store responds. If the entry is not from the pool, and
-    /// another worker holds its shard by now, it is left to that worker. With a `server`, it is applied only there.
+    /// Starts to apply `verdict`. The receiver gets a value if the store responds. With a `server`, it is applied
+    /// only there.
     pub(super) fn finish(
         self: &Arc<Self>,
         verdict: (EntryLocation, Verdict),
-        is_pooled: bool,
         server: Option<ServerId>,
     ) -> oneshot::Receiver<()> {
-        let this = Arc::clone(self);
         let (applied, receiver) = oneshot::channel();
         let pending = Pending { verdict, server, applied };
-        if !is_pooled {
-            task::spawn(async move { this.write(vec![pending], false).await });
-            return receiver;
-        }
         let mut verdicts = lock(&self.verdicts);
         verdicts.pending.push(pending);
         if !std::mem::replace(&mut verdicts.has_writer, true) {
-            task::spawn(this.write_pending());
+            task::spawn(Arc::clone(self).write_pending());
         }
         receiver
     }
@@ -56,22 +50,17 @@ impl InFlightEntries {
                 let len = pending.iter().take(MAX_BATCH).take_while(|next| next.server == server).count();
                 pending.drain(..len).collect()
             };
-            self.write(batch, true).await;
+            self.write(batch).await;
         }
     }
 
     /// All verdicts of `batch` are for one server.
-    async fn write(&self, batch: Vec<Pending>, is_pooled: bool) {
+    async fn write(&self, batch: Vec<Pending>) {
         let server = batch.first().and_then(|first| first.server);
         let (verdicts, senders): (_, Vec<_>) =
             batch.into_iter().map(|next| (next.verdict, next.applied)).unzip();
         let Self { store, queue, finish_error, .. } = self;
-        let finish = async {
-            match is_pooled {
-                true => store.queue_store()?.finish_pooled(queue, verdicts).await,
-                false => store.queue_store()?.finish(queue, verdicts).await.map(drop),
-            }
-        };
+        let finish = async { store.queue_store()?.finish_pooled(queue, verdicts).await };
         match store.call(on_server(server, finish)).await {
             Ok(()) => senders.into_iter().for_each(|sender| _ = sender.send(())),
             Err(error) => *lock(finish_error) = Some((store.clock.monotonic(), error)),

@@ -4,15 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
-use einmal::claim::{SettleAnswer, SettleRequest, Token};
+use einmal::claim::Token;
 use einmal::jobs::Jobs;
 use einmal::store::LocalState;
-use einmal::store::queue::{
-    AcceptAnswer, AcceptRequest, BlockedKeysPage, Counts, Entry, EntryId, EntryLocation, FirstEntry,
-    Handover, HandoverResponse, History, InOrderQueue, ListKind, NoteRequest, Page, Progress, QueueChanges,
-    QueueName, QueueStore, ShardAssignment, Take, TakenBatch, Verdict, Wake,
-};
+use einmal::store::queue::{Take, TakenBatch};
 use einmal::{Capabilities, DedupStore, MemoryStore, StoreError};
 use einmal_test_support::hooks::{Hooked, Hooks};
 use einmal_testkit::FaultyStore;
@@ -32,6 +27,7 @@ struct SlowTakes {
     sizes: Mutex<Vec<usize>>,
 }
 
+#[async_trait]
 impl Hooks for SlowTakes {
     fn wrapped(&self) -> &dyn DedupStore {
         &*self.store
@@ -45,64 +41,18 @@ impl Hooks for SlowTakes {
         self.wrapped().local_state()
     }
 
-    fn queue(&self) -> Option<&dyn QueueStore> {
-        Some(self)
+    fn hooks_queue(&self) -> bool {
+        true
     }
-}
 
-/// Implements a trait with the methods in braces, and forwards the listed ones to the wrapped store.
-macro_rules! forward {
-    ($trait:ident { $($own:tt)* } $($name:ident($($argument:ident: $type:ty),*) -> $output:ty;)*) => {
-        #[async_trait]
-        impl $trait for SlowTakes {
-            $($own)*
-
-            $(async fn $name(&self, $($argument: $type),*) -> $output {
-                $trait::$name(&*self.store, $($argument),*).await
-            })*
+    async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
+        let batch = self.wrapped_queue().take_in_order(worker, take).await?;
+        sleep(TAKE_TIME).await;
+        if !batch.entries.is_empty() {
+            self.sizes.lock().unwrap().push(batch.entries.len());
         }
-    };
-}
-
-forward! {
-    QueueStore {
-        fn in_order(&self) -> Option<&dyn InOrderQueue> {
-            Some(self)
-        }
+        Ok(batch)
     }
-    settle_with(requests: Vec<(SettleRequest, QueueChanges)>) -> Vec<Result<SettleAnswer>>;
-    push(entries: Vec<Entry>) -> Result<()>;
-    accept(requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>>;
-    hold(holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>>;
-    release(holder: Token, queue: &QueueName, shards: Option<Vec<u32>>) -> Result<()>;
-    take(take: Take) -> Result<TakenBatch>;
-    finish(queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<Vec<bool>>;
-    note(id: EntryId, request: NoteRequest) -> Result<Option<Progress>>;
-    bury(entry: Entry, reason: String, history: History) -> Result<()>;
-    look() -> Result<Vec<Counts>>;
-    list(queue: &QueueName, kind: ListKind, after: Option<Bytes>, limit: usize) -> Result<Page>;
-    resend(queue: &QueueName, numbers: Vec<u64>) -> Result<u64>;
-    discard(queue: &QueueName, numbers: Vec<u64>) -> Result<u64>;
-    join_pool(worker: Token, queue: &QueueName, lease: Duration) -> Result<Option<Counts>>;
-    finish_pooled(queue: &QueueName, verdicts: Vec<(EntryLocation, Verdict)>) -> Result<()>;
-}
-
-forward! {
-    InOrderQueue {
-        async fn take_in_order(&self, worker: Token, take: Take) -> Result<TakenBatch> {
-            let batch = InOrderQueue::take_in_order(&*self.store, worker, take).await?;
-            sleep(TAKE_TIME).await;
-            if !batch.entries.is_empty() {
-                self.sizes.lock().unwrap().push(batch.entries.len());
-            }
-            Ok(batch)
-        }
-    }
-    hand_over(requests: Vec<Handover>) -> Result<Vec<HandoverResponse>>;
-    blocked_keys(queue: &QueueName, after: Option<u64>, limit: usize) -> Result<BlockedKeysPage>;
-    count_blocked_keys(queue: &QueueName) -> Result<u64>;
-    first_entries(queue: &QueueName, orders: Vec<u64>) -> Result<Vec<Option<FirstEntry>>>;
-    wake(queue: &QueueName, keys: Wake) -> Result<u64>;
 }
 
 fn with_slow_takes(pool: Pool) -> (Pool, Arc<Hooked<SlowTakes>>) {

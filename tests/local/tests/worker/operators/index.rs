@@ -152,7 +152,7 @@ async fn export_holds_no_index_and_still_skips_duplicates() {
     incident.reading_at_most(256, export.next()).await;
 
     let expected = Vec::from_iter((0..MANY).map(letter_id));
-    assert_eq!(exported(&incident.operator(Access::Custom), &all).await, expected);
+    assert_eq!(exported(&incident.operator(Access::ReadOnly), &all).await, expected);
     incident.count(Access::Full).await;
     assert_eq!(exported(&operator, &all).await, expected);
 
@@ -200,7 +200,7 @@ async fn stale_index_gives_the_same_results_as_a_scan() {
     let held = store.hold(Token::random(), vec![(queue(), 60 * SECOND)]).await.unwrap();
     let shards = vec![held[0].leases[0].shard];
     let take = Take { queue: queue(), shards, skip: Vec::new(), limit: 6, bytes: 100 };
-    let operators = [Access::ReadOnly, Access::Full, Access::Custom].map(|access| incident.operator(access));
+    let operators = [Access::ReadOnly, Access::Full].map(|access| incident.operator(access));
 
     // The third round removes most rows, so that the segments are merged.
     for (round, late) in

@@ -4,8 +4,6 @@ use einmal::Scope;
 use einmal::claim::Token;
 use einmal::jobs::Status;
 use einmal::store::queue::QueueName;
-use einmal_test_support::hooks::Hooked;
-use einmal_test_support::shard_only::ShardOnly;
 
 use super::*;
 
@@ -85,15 +83,4 @@ async fn worker_keeps_the_order_while_another_holds_the_shards() {
     assert_eq!(world.done_after(5).await, "b1");
     world.fix();
     assert_eq!(world.done_after(20).await, "a1 a2 b1");
-}
-
-#[tokio::test]
-async fn worker_on_a_store_without_pools_runs_jobs_and_reports_their_missing_order() {
-    let world = World::new();
-    let store = Hooked(ShardOnly(Arc::new(world.store.clone())));
-    let jobs = Jobs::builder(store, "q").clock(world.clock.shared()).build().unwrap();
-    let running = RunningJobWorker::spawn(jobs.worker().handle(world.handler()).unwrap());
-    world.enqueue("a1").await;
-    assert_eq!(world.done_after(5).await, "a1");
-    assert!(running.worker.health().has_issue("job order"), "{:?}", running.worker.health());
 }

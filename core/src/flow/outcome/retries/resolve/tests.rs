@@ -6,18 +6,13 @@ use crate::policy::{Backoff, PolicyBuilder};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-const SHARED: StoreSupport = StoreSupport {
-    name: "test",
-    has_ordered_queue: true,
-    is_persistent: true,
-    is_shared: true,
-    is_embedded: false,
-};
+const SHARED: StoreSupport =
+    StoreSupport { name: "test", has_queue: true, is_persistent: true, is_shared: true, is_embedded: false };
 const EMBEDDED: StoreSupport = StoreSupport { is_shared: false, is_embedded: true, ..SHARED };
 const TMPFS: StoreSupport = StoreSupport { is_persistent: false, ..EMBEDDED };
 const MEMORY: StoreSupport = StoreSupport { is_embedded: false, ..TMPFS };
 const UNSYNCED: StoreSupport = StoreSupport { is_persistent: false, ..SHARED };
-const NO_QUEUE: StoreSupport = StoreSupport { has_ordered_queue: false, ..SHARED };
+const NO_QUEUE: StoreSupport = StoreSupport { has_queue: false, ..SHARED };
 
 /// Describes where a failed message waits, and what ends its retries.
 fn describe(policy: PolicyBuilder, choices: RetryChoices, runner: Runner, store: StoreSupport) -> String {

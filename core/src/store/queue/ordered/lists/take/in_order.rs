@@ -29,7 +29,7 @@ impl QueueLists {
     ) -> Result<TakenBatch> {
         let mut in_progress = self.begin_take(rows, take, shard, now)?;
         let mut ready_keys = ReadyKeys::with_capacity(self.handed_out.len());
-        // Another kind of take may have returned several entries of one key.
+        // A take from shards may have returned several entries of one key.
         let seen: Vec<_> = self.handed_out.iter().map(|(number, entry)| (*number, entry.order)).collect();
         for (number, order) in seen {
             if self.has_predecessor(rows, &mut ready_keys, number, order, now)? {
