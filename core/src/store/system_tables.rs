@@ -19,6 +19,7 @@
 //! | `einmal:growth` | the numbers of IDs that one process has stored during a few hours | JSON |
 //! | `einmal:paused:<scope>` | an operator's pause of the scope | JSON |
 //! | `einmal:releases:<queue>` | a request to release the held messages that are older than it | JSON `null` |
+//! | `einmal:readers:<scope>:<hash>` | none, because the one reader of a broker's queue only leases its first shard | none |
 //! | `einmal:samples:<scope>:<hash>` | a request that the one reader of a broker's queue removes when it has settled the earlier messages | JSON `null` |
 //! | `einmal:origins` | a topic or queue that feeds a scope | JSON |
 //! | `einmal:id-rules` | where a scope finds the message IDs of a topic or queue | JSON |
