@@ -59,8 +59,8 @@
 //! # The four choices
 //!
 //! **The [store]** records which IDs were handled. An embedded store needs no server, and supports one
-//! replica. For several replicas use PostgreSQL: with the feature `sqlx`, pass `store::inbox(pool).await?`, and let
-//! the handler take `tx: &mut sqlx::PgTransaction<'static>`.
+//! replica. For several replicas use PostgreSQL: with the feature `sqlx-0_9`, pass `store::inbox(pool).await?`, and
+//! let the handler take `tx: &mut sqlx::PgTransaction<'static>`.
 //!
 //! **The [`Consumer`]** says where messages come from, which [format](mod@format) they have, where their ID is, and
 //! which of them are ordered:
@@ -162,7 +162,7 @@
 //! |---|---|
 //! | `sled` (default), `fjall` | the embedded stores |
 //! | `postgres`, `postgres-tls` | the PostgreSQL store |
-//! | `sqlx`, `sqlx-0_9` | `store::inbox` and transactional steps, for a pool of sqlx 0.8 or 0.9 |
+//! | `sqlx-0_9`, `sqlx` | `store::inbox` and transactional steps, for a pool of sqlx 0.9 or 0.8 |
 //! | `sea-orm-1`, `sea-orm-2` | `store::inbox`, for a SeaORM connection |
 //! | `diesel-async` | a Diesel pool for `postgres::Inbox` |
 //! | `redis`, `redis-tls` | the Redis store |

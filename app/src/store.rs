@@ -5,7 +5,7 @@
 //! | `sled(path)` | `sled` | a directory; it needs no server | one |
 //! | `fjall(path)` | `fjall` | a directory; it is faster and smaller than sled | one |
 //! | `postgres(url)` | `postgres` | PostgreSQL; handlers write through a `PostgresTx` | any number |
-//! | `inbox(pool)` | `sqlx` (0.8), `sqlx-0_9`, `sea-orm-1` or `sea-orm-2` | PostgreSQL; handlers write through a transaction of your pool | any number |
+//! | `inbox(pool)` | `sqlx-0_9`, `sqlx` (0.8), `sea-orm-1` or `sea-orm-2` | PostgreSQL; handlers write through a transaction of your pool | any number |
 //! | `inbox_with(pool, configure)` | the same | the same, with other limits or settings | any number |
 //! | `redis(url)` | `redis` | Redis or Valkey; it has no transaction for handlers | any number |
 //!

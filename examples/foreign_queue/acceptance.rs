@@ -18,7 +18,7 @@ use lapin::options::QueueDeclareOptions;
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
 use rustix::process::Signal;
 use serde_json::json;
-use sqlx::{Executor, PgTransaction};
+use sqlx::{AssertSqlSafe, Executor, PgTransaction};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -127,7 +127,7 @@ impl Site {
     }
 
     async fn execute(&self, sql: &str) {
-        self.database.pool.execute(sql).await.unwrap();
+        self.database.pool.execute(AssertSqlSafe(sql)).await.unwrap();
     }
 
     async fn operator(&self) -> Operator {

@@ -21,7 +21,7 @@ use einmal_test_support::service::get;
 use example_support::{Database, assert_no_warnings, send_stripe_event, serve};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use sqlx::Executor;
+use sqlx::{AssertSqlSafe, Executor};
 use tokio::net::TcpStream;
 
 const SECRET: &str = "whsec_test";
@@ -204,7 +204,7 @@ async fn two_events_for_one_order_give_one_row_one_mail_and_no_warning() {
     // The shop fulfilled this order before it used Einmal, so its mail must not be sent again.
     let old = orders + 1;
     let insert = format!("INSERT INTO orders VALUES ('cs_{old}', '{old}@example.com', 100 + {old})");
-    shop.database.pool.execute(&*insert).await.unwrap();
+    shop.database.pool.execute(AssertSqlSafe(insert)).await.unwrap();
     pay(&first, &second, old..old + 1).await;
 
     shop.wait_until_idle().await;

@@ -20,7 +20,7 @@ use einmal_test_support::example::{Worker, program};
 use einmal_tests::kafka::{CustomRecord, Topic};
 use example_support::{Database, assert_no_warnings, serve};
 use serde_json::{Value, json};
-use sqlx::Executor;
+use sqlx::{AssertSqlSafe, Executor};
 use tempfile::NamedTempFile;
 use tokio::sync::watch;
 
@@ -204,7 +204,7 @@ impl Rig {
     }
 
     async fn execute(&self, sql: &str) {
-        self.database.pool.execute(sql).await.unwrap();
+        self.database.pool.execute(AssertSqlSafe(sql)).await.unwrap();
     }
 
     async fn until_number(&self, sql: &str, expected: i64) {

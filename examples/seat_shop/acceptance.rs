@@ -17,7 +17,7 @@ use einmal_test_support::example::{Worker, program};
 use einmal_test_support::http::{Reply, fetch, post};
 use einmal_tests::kafka::{CustomRecord, Topic};
 use example_support::{Database, assert_no_warnings};
-use sqlx::Executor;
+use sqlx::{AssertSqlSafe, Executor};
 use tempfile::NamedTempFile;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -125,7 +125,7 @@ impl Shop {
     }
 
     async fn execute(&self, sql: &str) {
-        self.database.pool.execute(sql).await.unwrap();
+        self.database.pool.execute(AssertSqlSafe(sql)).await.unwrap();
     }
 
     async fn until_number(&self, sql: &str, expected: i64) {

@@ -15,7 +15,7 @@ use einmal_tests::kafka::{CustomRecord, Topic};
 use example_support::{Database, assert_no_warnings};
 use rdkafka::message::{Headers, Message};
 use serde_json::{Value, json};
-use sqlx::Executor;
+use sqlx::{AssertSqlSafe, Executor};
 use tempfile::NamedTempFile;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -71,7 +71,7 @@ impl Rig {
     }
 
     async fn execute(&self, sql: &str) {
-        self.database.pool.execute(sql).await.unwrap();
+        self.database.pool.execute(AssertSqlSafe(sql)).await.unwrap();
     }
 
     async fn until_one(&self, count: &str) {

@@ -10,7 +10,7 @@ use einmal_services::{Service, Url, address_or_skip};
 use einmal_test_support::example::Worker;
 use einmal_test_support::http::{Reply, post, send};
 use hmac::{Hmac, KeyInit, Mac};
-use sqlx::{Executor, PgPool};
+use sqlx::{AssertSqlSafe, Executor, PgPool};
 use tokio::task::JoinHandle;
 
 /// A database of its own on the shared PostgreSQL server.
@@ -32,7 +32,7 @@ impl Database {
         let address = address_or_skip(Service::Postgres, test)?;
         let name = format!("recipe_{:016x}", rand::random::<u64>());
         let server = PgPool::connect(&address).await.unwrap();
-        server.execute(&*format!("CREATE DATABASE {name}")).await.unwrap();
+        server.execute(AssertSqlSafe(format!("CREATE DATABASE {name}"))).await.unwrap();
         let direct = format!("{}/{name}", address.rsplit_once('/').unwrap().0);
         let pool = PgPool::connect(&direct).await.unwrap();
         let Url { host, port, .. } = Url::parse(&direct).unwrap();
@@ -44,12 +44,13 @@ impl Database {
 
     /// Returns the result of a query for one `bigint`.
     pub async fn number(&self, sql: &str) -> i64 {
-        sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap()
+        sqlx::query_scalar(AssertSqlSafe(sql)).fetch_one(&self.pool).await.unwrap()
     }
 
     /// Drops the database.
     pub async fn remove(self) {
-        self.server.execute(&*format!("DROP DATABASE {} WITH (FORCE)", self.name)).await.unwrap();
+        let sql = format!("DROP DATABASE {} WITH (FORCE)", self.name);
+        self.server.execute(AssertSqlSafe(sql)).await.unwrap();
     }
 }
 

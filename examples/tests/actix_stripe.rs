@@ -4,7 +4,7 @@ use einmal_services::wait::until_async;
 use einmal_services::{Service, address_or_skip, short_or_long};
 use einmal_test_support::service::{TIMEOUT, get};
 use rustix::process::Signal;
-use sqlx::{Connection, Executor, PgConnection};
+use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
 
 use crate::web::{SECRET, send_payment, start};
 
@@ -27,7 +27,7 @@ async fn assert_credits_after_kills(test: &str, program: &str, expected: i64) {
     let name = format!("stripe_{:08x}", rand::random::<u32>());
     let url = format!("{}/{name}", postgres.rsplit_once('/').unwrap().0);
     let mut admin = PgConnection::connect(&postgres).await.unwrap();
-    admin.execute(&*format!("CREATE DATABASE {name}")).await.unwrap();
+    admin.execute(AssertSqlSafe(format!("CREATE DATABASE {name}"))).await.unwrap();
     let mut db = PgConnection::connect(&url).await.unwrap();
     db.execute(SCHEMA).await.unwrap();
 
@@ -35,7 +35,7 @@ async fn assert_credits_after_kills(test: &str, program: &str, expected: i64) {
     let kills = short_or_long(vec![IN_COMMIT; 2], [IN_INSERT, IN_COMMIT].repeat(10));
     for (number, lock) in kills.iter().enumerate() {
         let (server, address) = start(program, "DATABASE_URL", &url);
-        db.execute(&*format!("SELECT pg_advisory_lock({lock})")).await.unwrap();
+        db.execute(AssertSqlSafe(format!("SELECT pg_advisory_lock({lock})"))).await.unwrap();
         let request = send_payment(address, number, SECRET);
         until_async("the credit", TIMEOUT, async || {
             sqlx::query_scalar(IS_HELD).fetch_one(&mut db).await.unwrap()
@@ -65,7 +65,7 @@ async fn assert_credits_after_kills(test: &str, program: &str, expected: i64) {
     );
     server.signal(Signal::TERM);
     assert_eq!(server.wait_for_exit().0, Some(0));
-    admin.execute(&*format!("DROP DATABASE {name} WITH (FORCE)")).await.unwrap();
+    admin.execute(AssertSqlSafe(format!("DROP DATABASE {name} WITH (FORCE)"))).await.unwrap();
 }
 
 #[tokio::test]

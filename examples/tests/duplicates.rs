@@ -9,7 +9,7 @@ use einmal_services::{Service, address_or_skip, free_port};
 use einmal_test_support::example::{Worker, program};
 use rdkafka::mocking::MockCluster;
 use rustix::process::Signal;
-use sqlx::{Connection, Executor, PgConnection};
+use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
 use tempfile::{TempDir, tempdir};
 
 /// Starts an example, with its standard output in its log.
@@ -56,7 +56,7 @@ async fn inbox_example_creates_its_table_and_writes_one_row() {
     let name = format!("inbox_{:08x}", rand::random::<u32>());
     let url = format!("{}/{name}", postgres.rsplit_once('/').unwrap().0);
     let mut admin = PgConnection::connect(&postgres).await.unwrap();
-    admin.execute(&*format!("CREATE DATABASE {name}")).await.unwrap();
+    admin.execute(AssertSqlSafe(format!("CREATE DATABASE {name}"))).await.unwrap();
 
     let (kafka, folder) = (MockCluster::new(1).unwrap(), tempdir().unwrap());
     let variables = [("KAFKA_BROKERS", &*kafka.bootstrap_servers()), ("DATABASE_URL", &url)];
@@ -65,7 +65,7 @@ async fn inbox_example_creates_its_table_and_writes_one_row() {
     let mut db = PgConnection::connect(&url).await.unwrap();
     let rows: Vec<(i64, i64)> = sqlx::query_as("TABLE ledger").fetch_all(&mut db).await.unwrap();
     assert_eq!(rows, [(7, 100)]);
-    admin.execute(&*format!("DROP DATABASE {name} WITH (FORCE)")).await.unwrap();
+    admin.execute(AssertSqlSafe(format!("DROP DATABASE {name} WITH (FORCE)"))).await.unwrap();
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use einmal_test_support::service::TIMEOUT;
 use lapin::options::{BasicGetOptions, QueueDeclareOptions};
 use lapin::{Channel, Connection};
 use serde_json::json;
-use sqlx::{Executor, PgPool};
+use sqlx::{AssertSqlSafe, Executor, PgPool};
 use tempfile::{TempDir, tempdir};
 
 /// Each advisory lock stops one object at one point. PostgreSQL finishes the statement after a kill, so the locks 1 and 3
@@ -62,7 +62,7 @@ impl Shop {
         let broker = address_or_skip(Service::RabbitMq, "service_objects")?;
         let name = format!("objects_{:016x}", rand::random::<u64>());
         let server = PgPool::connect(&postgres).await.unwrap();
-        server.execute(&*format!("CREATE DATABASE {name}")).await.unwrap();
+        server.execute(AssertSqlSafe(format!("CREATE DATABASE {name}"))).await.unwrap();
         let direct = format!("{}/{name}", postgres.rsplit_once('/').unwrap().0);
         let database = PgPool::connect(&direct).await.unwrap();
 
@@ -107,12 +107,12 @@ impl Shop {
 
     async fn hold(&self, lock: i64) -> sqlx::PgTransaction<'static> {
         let mut tx = self.database.begin().await.unwrap();
-        tx.execute(&*format!("SELECT pg_advisory_xact_lock({lock})")).await.unwrap();
+        tx.execute(AssertSqlSafe(format!("SELECT pg_advisory_xact_lock({lock})"))).await.unwrap();
         tx
     }
 
     async fn number(&self, sql: &str) -> i64 {
-        sqlx::query_scalar(sql).fetch_one(&self.database).await.unwrap()
+        sqlx::query_scalar(AssertSqlSafe(sql)).fetch_one(&self.database).await.unwrap()
     }
 
     async fn until_blocked(&self, calls: i64) {
@@ -150,7 +150,10 @@ impl Shop {
                 .await
                 .unwrap();
         }
-        self.server.execute(&*format!("DROP DATABASE {} WITH (FORCE)", self.name)).await.unwrap();
+        self.server
+            .execute(AssertSqlSafe(format!("DROP DATABASE {} WITH (FORCE)", self.name)))
+            .await
+            .unwrap();
     }
 }
 

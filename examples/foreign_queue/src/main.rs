@@ -12,9 +12,9 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["amqp", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", features = ["amqp", "sqlx-0_9"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 

@@ -1,13 +1,14 @@
 //! Books payments from RabbitMQ in MySQL, with a lapin loop. It reads `AMQP_URL`, `QUEUE` and `DATABASE_URL`.
+//! To log in to MySQL 8 or later, sqlx also needs a TLS feature or `mysql-rsa`.
 //!
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", default-features = false, features = ["amqp", "sled", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["amqp", "sled", "sqlx-0_9"] }
 //! futures-util = "0.3"
 //! lapin = "4"
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.8", features = ["mysql", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["mysql", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal", "time"] }
 //! tracing-subscriber = "0.3"
 //! ```

@@ -4,9 +4,9 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", default-features = false, features = ["mqtt", "sled", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["mqtt", "sled", "sqlx-0_9"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.8", features = ["runtime-tokio", "sqlite"] }
+//! sqlx = { version = "0.9", features = ["runtime-tokio", "sqlite"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! tracing-subscriber = "0.3"
 //! ```

@@ -5,8 +5,9 @@ use anyhow::{Context as _, Result};
 use einmal_app::api::{self, Api, Out, Tx};
 use einmal_app::axum::extract::{Extension, Request, State};
 use einmal_app::axum::{Router, http::StatusCode, middleware::map_request_with_state, routing::post};
+use einmal_app::postgres::Inbox;
 use einmal_app::webhook::{self, Endpoint, EndpointsError, Provider, WebhookDestination, WebhookReceiver};
-use einmal_app::{Job, Jobs, Json, Message, Publisher, Sender, Service, SqlxStore, handler, store};
+use einmal_app::{Job, Jobs, Json, Message, Publisher, Sender, Service, handler, store};
 use serde_json::{Value, json};
 use sqlx::{PgPool, PgTransaction, query, query_as, query_scalar};
 
@@ -19,7 +20,7 @@ struct Tenant(String);
 struct App {
     pool: PgPool,
     builds: Jobs,
-    publisher: Publisher<SqlxStore>,
+    publisher: Publisher<Inbox<PgPool>>,
 }
 
 /// An ordinary route, which sends a message in its own transaction.

@@ -14,7 +14,7 @@ use einmal_test_support::example::{Worker, program, until};
 use hmac::{Hmac, KeyInit, Mac};
 use rustix::process::Signal;
 use serde_json::json;
-use sqlx::PgPool;
+use sqlx::{AssertSqlSafe, PgPool};
 use tokio::runtime::Runtime;
 
 /// A new database, which is removed on drop.
@@ -32,19 +32,21 @@ impl Database {
         let (runtime, name) = (Runtime::new().unwrap(), format!("saas_{:08x}", rand::random::<u32>()));
         let url = format!("{}/{name}", address.rsplit_once('/').unwrap().0);
         let server = runtime.block_on(PgPool::connect(&address)).unwrap();
-        runtime.block_on(sqlx::query(&format!("CREATE DATABASE {name}")).execute(&server)).unwrap();
+        runtime
+            .block_on(sqlx::query(AssertSqlSafe(format!("CREATE DATABASE {name}"))).execute(&server))
+            .unwrap();
         Some(Self { pool: runtime.block_on(PgPool::connect(&url)).unwrap(), name, url, server, runtime })
     }
 
     fn number(&self, sql: &str) -> i64 {
-        self.runtime.block_on(sqlx::query_scalar(sql).fetch_one(&self.pool)).unwrap()
+        self.runtime.block_on(sqlx::query_scalar(AssertSqlSafe(sql)).fetch_one(&self.pool)).unwrap()
     }
 }
 
 impl Drop for Database {
     fn drop(&mut self) {
         let sql = format!("DROP DATABASE {} WITH (FORCE)", self.name);
-        let _ = self.runtime.block_on(sqlx::query(&sql).execute(&self.server));
+        let _ = self.runtime.block_on(sqlx::query(AssertSqlSafe(sql)).execute(&self.server));
     }
 }
 

@@ -18,8 +18,8 @@ const NEEDS: [(&str, &str, &str); 21] = [
     ("actix_route", "einmal-app", "actix-web"),
     ("sea_orm::", "einmal-app", "sea-orm-1"),
     ("sea_orm::", "sea-orm", "sqlx-postgres"),
-    ("store::inbox(pool)", "einmal-app", "sqlx"),
-    ("step_table::", "einmal-app", "sqlx"),
+    ("store::inbox(pool)", "einmal-app", "sqlx-0_9"),
+    ("step_table::", "einmal-app", "sqlx-0_9"),
     ("sqlx::", "sqlx", "runtime-tokio"),
     ("PgPool", "sqlx", "postgres"),
     ("MySqlPool", "sqlx", "mysql"),
@@ -92,12 +92,13 @@ fn header_of_each_example_names_its_dependencies() {
         assert!(named.keys().eq(built.keys()), "{folder} names {named:?}, but is built with {built:?}");
         for (name, value) in &named {
             assert!(code.contains(&format!("{}::", name.replace('-', "_"))), "{folder} does not use {name}");
-            let (own, inherited) = (features(built[name]), features(workspace[name]));
+            let declared = if built[name].contains("version = ") { built[name] } else { workspace[name] };
+            let (own, inherited) = (features(built[name]), features(declared));
             assert_eq!(&features(value) | &inherited, &own | &inherited, "{folder}: the features of {name}");
             // This is a version, or the path of `einmal-app`.
             let source = first_string(value).trim_start_matches("../einmal/");
-            let is_same = format!("{}.", first_string(workspace[name])).starts_with(&format!("{source}."));
-            assert!(is_same, "{folder}: the workspace has {name} = {}", workspace[name]);
+            let is_same = format!("{}.", first_string(declared)).starts_with(&format!("{source}."));
+            assert!(is_same, "{folder} is built with {name} = {declared}");
         }
         for (_, name, feature) in NEEDS.iter().filter(|(text, ..)| code.contains(text)) {
             assert!(features(named[name]).contains(feature), "{folder} needs {name}/{feature}");
@@ -185,6 +186,24 @@ fn readme_shows_the_handler_and_the_consumer_of_the_inbox_example() {
     let dependency =
         table(&dependencies, "[dependencies]")["einmal-app"].replace("path = \"../einmal/app\"", &version);
     assert!(readme.contains(&dependency), "README.md lacks {dependency}");
+    let sqlx = format!("\nsqlx = {}", table(&dependencies, "[dependencies]")["sqlx"]);
+    assert!(readme.contains(&sqlx), "README.md lacks {sqlx}");
+}
+
+/// The workspace's `sqlx` is the older version, and a workspace build has the features for both.
+#[test]
+fn examples_and_listings_are_built_with_the_readmes_sqlx() {
+    let readme = read(&root().join("README.md"));
+    let version = first_string(readme.split_once("\nsqlx = ").unwrap().1);
+    let expected = format!("sqlx = {{ version = \"{version}\",");
+    let folders = std::fs::read_dir(root().join("examples")).unwrap().map(|entry| entry.unwrap().path());
+    let manifests = folders.chain([root().join("tests/manual")]).map(|folder| folder.join("Cargo.toml"));
+    for path in manifests.filter(|path| path.exists()) {
+        let manifest = read(&path);
+        let mut declarations = manifest.lines().filter(|line| line.starts_with("sqlx"));
+        assert!(declarations.all(|line| line.starts_with(&expected)), "{} lacks {expected}", path.display());
+        assert!(!manifest.contains("\"sqlx\""), "{} enables the feature for sqlx 0.8", path.display());
+    }
 }
 
 /// The edge guide requires a device's name, whereas `einmal-gateway` must also open the stores that have none.

@@ -22,7 +22,7 @@ const BREAKS: &str = "tests/released/breaks";
 const RELEASED_PATHS: [&str; 3] = ["README.md", "docs", "examples"];
 /// The package that is written for the listings, which become its one example.
 const LISTINGS: &str = "examples/listings";
-/// Compiles today's listings, so it has the dependencies for the release's too.
+/// The release's version of this manifest has the dependencies of its listings.
 const MANUAL_MANIFEST: &str = "tests/manual/Cargo.toml";
 
 pub(crate) fn check(root: &Path) -> Result<()> {
@@ -52,8 +52,9 @@ fn prepare(root: &Path, copy: &Path) -> Result<Vec<String>> {
         release.trim().split_once(' ').with_context(|| format!("{LAST_RELEASE} must be `VERSION COMMIT`"))?;
     unpack(root, commit, copy)?;
     let mut examples = relabel_examples(copy, version)?;
+    write_listings_manifest(root, commit, copy)?;
     apply_breaks(root, version, copy)?;
-    write_listings(root, copy)?;
+    write_listings(copy)?;
     examples.push(LISTINGS.into());
     add_current_workspace(root, commit, copy, &examples)?;
 
@@ -116,14 +117,18 @@ fn check_upgrade_step(patch: &str, changelog: &str, version: &str) -> Result<()>
     Ok(())
 }
 
-fn write_listings(root: &Path, copy: &Path) -> Result<()> {
+fn write_listings_manifest(root: &Path, commit: &str, copy: &Path) -> Result<()> {
+    let manual = capture(git(root).arg("show").arg(format!("{commit}:{MANUAL_MANIFEST}")))?;
+    let manifest =
+        listings_manifest(&manual).with_context(|| format!("{MANUAL_MANIFEST} has no dependencies"))?;
     let package = copy.join(LISTINGS);
-    let folder = package.join("examples/listings");
-    fs::create_dir_all(&folder)?;
-    let manifest = listings_manifest(&read(&root.join(MANUAL_MANIFEST))?);
-    let manifest = manifest.with_context(|| format!("{MANUAL_MANIFEST} has no dependencies"))?;
-    fs::write(package.join("Cargo.toml"), manifest)?;
+    fs::create_dir_all(&package)?;
+    Ok(fs::write(package.join("Cargo.toml"), manifest)?)
+}
 
+fn write_listings(copy: &Path) -> Result<()> {
+    let folder = copy.join(LISTINGS).join("examples/listings");
+    fs::create_dir_all(&folder)?;
     let mut main = "#![allow(warnings)]\nfn main() {}\n".to_owned();
     let pages = [copy.join("README.md")].into_iter().chain(files(&copy.join("docs"), "md")?);
     for (number, page) in pages.enumerate() {
