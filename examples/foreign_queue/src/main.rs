@@ -73,7 +73,7 @@ async fn main() -> anyhow::Result<()> {
         // `order_id` alone would make an order's second event a conflict with its first.
         .id_from_fields(["/order_id", "/version"])
         .order_by_field("/order_id");
-    // Without this, data that no retry can fix would be retried for 18 hours before it became a dead letter.
+    // Dead-letter values that PostgreSQL can't store, or that violate the named constraint, with no retry.
     let handler = handler(apply).classify(reject_bad_data(&["known_status"]));
     Service::builder(store::inbox(pool).await?).consume(events, handler).run().await
 }
