@@ -11,7 +11,7 @@ pub(crate) mod stop_redrive;
 use axum::Extension;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::form_id_field;
 use crate::context::RequestContext;
@@ -24,9 +24,9 @@ struct Confirmation {
     /// The page title, which is also the label of the confirm button.
     title: String,
     /// A description of what the action will do.
-    effect: Markup,
+    effect: Html,
     /// Form fields in addition to the reason.
-    fields: Markup,
+    fields: Html,
     /// The URL that the form posts to. The action's parameters are in this URL, because form fields would normalize
     /// line endings.
     target: String,
@@ -82,7 +82,7 @@ fn redirect_with_counts(link: &str, action: &str, counts: Params) -> Response {
 
 /// Renders the notice for a redirect from [`redirect_with_notice`]. A server on another port of this host can set its
 /// cookie too, so only known actions and numbers are read from it.
-pub(crate) fn notice(values: &Params) -> Markup {
+pub(crate) fn notice(values: &Params) -> Html {
     let number = |name| values.number(name).ok().flatten().filter(|dead_letters| *dead_letters > 0);
     let dead_letters = count(number("n").unwrap_or_default(), "dead letter");
     let text = match values.get("did").unwrap_or_default() {

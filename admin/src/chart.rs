@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use einmal::Timestamp;
 use einmal::operator::Period;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::text::{date, number};
 
@@ -59,7 +59,7 @@ impl TimeAxis {
 
     /// Renders one bar for each step. `tone` is `busy`, `warn`, `bad` or empty. Charts that are compared
     /// share a `min_scale`.
-    pub(crate) fn chart(self, name: &str, tone: &str, counts: &[u64], min_scale: u64) -> Markup {
+    pub(crate) fn chart(self, name: &str, tone: &str, counts: &[u64], min_scale: u64) -> Html {
         let bars: Vec<_> = counts.iter().copied().enumerate().filter(|(_, count)| *count > 0).collect();
         let (peak_index, peak) = bars.iter().copied().max_by_key(|(_, count)| *count).unwrap_or_default();
         let scale = peak.max(min_scale);

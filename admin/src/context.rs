@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use einmal::operator::{Actor, Operator};
 use einmal::{DedupKey, MessageId, Scope};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::access::{Access, Role};
 use crate::admin::Site;
@@ -81,7 +81,7 @@ impl RequestContext {
     }
 
     /// Shows an input error above the `form` that caused it, so that the user's entries are not lost.
-    pub(crate) fn form_with_error(&self, problem: Problem, tab: &str, form: &Markup) -> PageResult {
+    pub(crate) fn form_with_error(&self, problem: Problem, tab: &str, form: &Html) -> PageResult {
         let Some(error) = problem.input_error() else { return Err(problem) };
         let title = "Invalid filter";
         let body = html! {
@@ -93,7 +93,7 @@ impl RequestContext {
     }
 
     /// Renders `body` as a full page. `tab` is the path of the navigation tab to highlight.
-    pub(crate) fn page(&self, title: &str, tab: &str, body: &Markup) -> Response {
+    pub(crate) fn page(&self, title: &str, tab: &str, body: &Html) -> Response {
         let body = html! { (crate::actions::notice(&self.notice)) (body) };
         Layout::authenticated(&self.site, &self.access).page(title, tab, &body)
     }

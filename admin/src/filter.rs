@@ -4,7 +4,7 @@
 use einmal::__private::find_scope;
 use einmal::operator::time::{Zone, rfc3339};
 use einmal::operator::{ContentFilter, DeadLetterInfo, Filter, Group, Operator};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{field, hidden_fields};
 use crate::context::RequestContext;
@@ -138,7 +138,7 @@ pub(crate) fn read_pinned(context: &RequestContext) -> Result<(Filter, Params), 
 }
 
 /// Renders the conditions of the filter. `groups` are its matches, whose error is shown in place of a group's ID.
-pub(crate) fn chips(filter: &Filter, params: &Params, groups: &[Group]) -> Markup {
+pub(crate) fn chips(filter: &Filter, params: &Params, groups: &[Group]) -> Html {
     let error = filter.group.as_ref().map(|_| match groups {
         [] => html! { "of a group without matches" },
         [group, others @ ..] => {
@@ -168,7 +168,7 @@ pub(crate) fn chips(filter: &Filter, params: &Params, groups: &[Group]) -> Marku
     }
 }
 
-pub(crate) fn form(context: &RequestContext, is_open: bool) -> Markup {
+pub(crate) fn form(context: &RequestContext, is_open: bool) -> Html {
     let query = &context.query;
     let zone = ZONE.name(context.operator().now());
     html! {

@@ -1,7 +1,7 @@
 //! The HTML around every page: head, header bar and navigation.
 
-use axum::response::{Html, IntoResponse, Response};
-use maud::{DOCTYPE, Markup, html};
+use axum::response::{IntoResponse, Response};
+use maud::{DOCTYPE, Html, html};
 
 use crate::access::{Access, Role};
 use crate::admin::Site;
@@ -30,7 +30,7 @@ impl<'a> Layout<'a> {
         Self { site, access: Some(access) }
     }
 
-    pub(crate) fn page(&self, title: &str, tab: &str, body: &Markup) -> Response {
+    pub(crate) fn page(&self, title: &str, tab: &str, body: &Html) -> Response {
         let page = html! {
             (DOCTYPE)
             html lang="en" {
@@ -50,10 +50,10 @@ impl<'a> Layout<'a> {
                 }
             }
         };
-        Html(page.into_string()).into_response()
+        axum::response::Html(page.into_string()).into_response()
     }
 
-    fn top(&self) -> Markup {
+    fn top(&self) -> Html {
         html! {
             .top {
                 span.brand { img src="icon.svg" alt="" width="22" height="22"; "Einmal" }
@@ -72,7 +72,7 @@ impl<'a> Layout<'a> {
     }
 }
 
-fn navigation(tab: &str) -> Markup {
+fn navigation(tab: &str) -> Html {
     html! {
         .bar {
             nav aria-label="Pages" {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use einmal::Timestamp;
 use einmal::operator::is_unseen;
 use einmal::operator::time::{Zone, rfc3339};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The zone in which times are shown and entered. The server does not know the zone of the browser.
 pub(crate) const ZONE: Zone = Zone::Utc;
@@ -49,17 +49,17 @@ pub(crate) fn explain_reason(code: &str) -> &'static str {
 }
 
 /// Renders up to 300 characters of text for a table or heading. That is enough for a whole message ID.
-pub(crate) fn short_text(text: impl AsRef<[u8]>) -> Markup {
+pub(crate) fn short_text(text: impl AsRef<[u8]>) -> Html {
     render(text.as_ref(), 300, false)
 }
 
 /// Renders up to 2,000 characters of text, such as an error message or a header value.
-pub(crate) fn long_text(text: impl AsRef<[u8]>) -> Markup {
+pub(crate) fn long_text(text: impl AsRef<[u8]>) -> Html {
     render(text.as_ref(), 2_000, false)
 }
 
 /// Renders a payload, preserving its line breaks.
-pub(crate) fn payload_block(text: impl AsRef<[u8]>) -> Markup {
+pub(crate) fn payload_block(text: impl AsRef<[u8]>) -> Html {
     html! { pre tabindex="0" { (render(text.as_ref(), MAX_PAYLOAD_CHARS, true)) } }
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn plain_text(text: &str) -> String {
     text.chars().take(300).map(|c| escaped(c).unwrap_or_else(|| c.into())).collect()
 }
 
-fn render(bytes: &[u8], max_chars: usize, keeps_line_breaks: bool) -> Markup {
+fn render(bytes: &[u8], max_chars: usize, keeps_line_breaks: bool) -> Html {
     let units = bytes
         .utf8_chunks()
         .flat_map(|chunk| chunk.valid().chars().map(Ok).chain(chunk.invalid().iter().map(Err)));
@@ -133,7 +133,7 @@ pub(crate) fn date(at: Timestamp) -> String {
 }
 
 /// Renders a relative time, with the date as a tooltip.
-pub(crate) fn relative_time(at: Timestamp, now: Timestamp) -> Markup {
+pub(crate) fn relative_time(at: Timestamp, now: Timestamp) -> Html {
     let text = if at > now {
         // Add 1%, up to an hour, so that a period of eight days that has just begun is not rounded down to seven.
         let remaining = at.since(now);
@@ -145,7 +145,7 @@ pub(crate) fn relative_time(at: Timestamp, now: Timestamp) -> Markup {
 }
 
 /// Renders a relative time followed by the date, for phone and keyboard users who cannot see tooltips.
-pub(crate) fn relative_time_and_date(at: Timestamp, now: Timestamp) -> Markup {
+pub(crate) fn relative_time_and_date(at: Timestamp, now: Timestamp) -> Html {
     html! { (relative_time(at, now)) " " span.quiet { (date(at)) } }
 }
 

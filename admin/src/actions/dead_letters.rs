@@ -5,7 +5,7 @@ use einmal::__private::{
     describe_overtaken, describe_release_by_archive, find_in_flight, old_keys, parked_again,
 };
 use einmal::operator::{Estimate, Filter, Preview, RedriveOptions, Selection};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Confirmation, redirect_with_counts};
 use crate::components::with_progress;
@@ -49,7 +49,7 @@ impl DeadLetterAction {
         params.clone().with("action", self.name_and_label().0).link("move")
     }
 
-    pub(crate) fn button(self, params: &Params, suffix: &str, is_primary: bool) -> Markup {
+    pub(crate) fn button(self, params: &Params, suffix: &str, is_primary: bool) -> Html {
         let (name, label) = self.name_and_label();
         html! { a.button.primary[is_primary] id=(name) href=(self.link(params)) { (label) (suffix) "…" } }
     }
@@ -220,7 +220,7 @@ async fn perform(context: RequestContext) -> PageResult {
 }
 
 /// Renders warnings about a selection that has several causes, or whose workers are paused.
-async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Result<Markup, Problem> {
+async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Result<Html, Problem> {
     let groups = selection.groups();
     let mut pauses = context.operator().pauses().await?;
     pauses.retain(|pause| groups.iter().any(|group| pause.holds_queue(&group.example.queue)));
@@ -240,7 +240,7 @@ async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Re
 }
 
 /// Renders what a redrive would do, as one count for each kind of dead letter.
-fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
+fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Html {
     let preview = &estimate.preview;
     let runs_nothing =
         preview.run + preview.run_as_new + preview.foreign + preview.needs_id + preview.resent == 0;
@@ -330,7 +330,7 @@ fn redrive_effect(estimate: &Estimate, options: &RedriveOptions) -> Markup {
     }
 }
 
-fn redrive_fields(options: &RedriveOptions, preview: &Preview) -> Markup {
+fn redrive_fields(options: &RedriveOptions, preview: &Preview) -> Html {
     // A dead letter is counted only under the first of these reasons, but the later ones may apply too.
     let has_unrecorded = preview.unrecorded > 0;
     let has_hooked = preview.hooked > 0 || has_unrecorded;

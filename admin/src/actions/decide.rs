@@ -11,7 +11,7 @@ use einmal::__private::{
 use einmal::DedupKey;
 use einmal::operator::{Decided, Decision, Key};
 use einmal::store::State;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Confirmation, redirect_with_notice};
 use crate::context::{PageResult, RequestContext};
@@ -46,7 +46,7 @@ struct Request {
 
 /// Renders the actions for a key. They are collapsed, because an operator usually wants a redrive instead. Release and
 /// Fail are omitted if the key is completed or failed, or has no record.
-pub(crate) fn card(key: &DedupKey, record: Option<&Key>) -> Markup {
+pub(crate) fn card(key: &DedupKey, record: Option<&Key>) -> Html {
     let has_ended = record.is_none_or(|record| matches!(record.state, State::Completed | State::Failed));
     html! {
         details.card #advanced {
@@ -218,7 +218,7 @@ fn no_rerun_requested(warnings: &[String]) -> Problem {
     ))
 }
 
-fn done_with_warnings(key: &DedupKey, warnings: &[String]) -> Markup {
+fn done_with_warnings(key: &DedupKey, warnings: &[String]) -> Html {
     html! {
         section.card.narrow {
             h1 { "The change was made" }

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use einmal::Scope;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Confirmation, redirect_with_notice};
 use crate::context::{PageResult, RequestContext};
@@ -84,7 +84,7 @@ fn scope(context: &RequestContext) -> Result<Scope, Problem> {
     context.scope()?.ok_or_else(|| Problem::invalid("A scope is required."))
 }
 
-fn confirmation(context: &RequestContext, scope: &Scope, action: &str, effect: Markup) -> Response {
+fn confirmation(context: &RequestContext, scope: &Scope, action: &str, effect: Html) -> Response {
     let confirmation = Confirmation {
         title: format!("{action} {}", plain_text(scope.as_str())),
         effect,

@@ -6,7 +6,7 @@ use einmal::__private::{
     ONLY_COPY_WARNING, describe_release_by_entry, is_destination, is_only_copy, warning_to_run_now,
 };
 use einmal::operator::{EntryChange, QueueEntry, RetryAction, error_heading};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Confirmation, redirect_with_notice};
 use crate::components::facts;
@@ -88,7 +88,7 @@ async fn is_for_destination(context: &RequestContext) -> Result<bool, Problem> {
     Ok(is_destination(context.operator(), target(context)?.0).await?)
 }
 
-fn paragraph(text: &str) -> Markup {
+fn paragraph(text: &str) -> Html {
     html! { p { (long_text(text)) } }
 }
 
@@ -133,7 +133,7 @@ fn confirmation(
     entry: &QueueEntry,
     path: &str,
     title: &str,
-    effect: &Markup,
+    effect: &Html,
 ) -> Response {
     let list = context.query.only(&queue::PARAMS);
     let facts = facts([

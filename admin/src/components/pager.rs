@@ -1,6 +1,6 @@
 //! Numbered pages for a list whose length is known.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::params::Params;
 use crate::problem::Problem;
@@ -37,7 +37,7 @@ impl Pager {
     }
 
     /// Renders the links to the other pages, if there are any. They scroll to the element with the ID `anchor`.
-    pub(crate) fn links(self, total: usize, params: &Params, path: &str, anchor: &str) -> Markup {
+    pub(crate) fn links(self, total: usize, params: &Params, path: &str, anchor: &str) -> Html {
         let last = self.last_page(total);
         let offset = self.offset(total);
         let page = self.page.min(last);

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use einmal::operator::Progress;
-use maud::{Markup, html};
+use maud::{Html, html};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
 
@@ -159,7 +159,7 @@ fn random_id() -> String {
 }
 
 /// Renders the hidden field that lets [`Tasks`] recognize a form that is sent twice.
-pub(crate) fn form_id_field() -> Markup {
+pub(crate) fn form_id_field() -> Html {
     html! { input type="hidden" name=(FORM_ID) value=(random_id()); }
 }
 

@@ -2,7 +2,7 @@
 
 use einmal::Timestamp;
 use einmal::operator::AuditEntry;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{Pager, message_link, table};
 use crate::context::{PageResult, RequestContext};
@@ -28,7 +28,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     Ok(context.page("Audit log", "audit", &body))
 }
 
-pub(crate) fn list(entries: &[AuditEntry], now: Timestamp) -> Markup {
+pub(crate) fn list(entries: &[AuditEntry], now: Timestamp) -> Html {
     let rows = entries.iter().map(|entry| {
         [
             html! { strong { (short_text(action_label(&entry.action))) } },

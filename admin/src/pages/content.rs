@@ -9,7 +9,7 @@ use axum::response::IntoResponse;
 use einmal::__private::reveal_entry;
 use einmal::Delivery;
 use einmal::operator::Actor;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::dead_letter;
 use crate::components::{cell, facts, table};
@@ -74,7 +74,7 @@ async fn read_waiting(
 }
 
 /// Renders the button that shows the content of the message that `params` selects.
-pub(super) fn reveal_button(context: &RequestContext, params: &Params) -> Markup {
+pub(super) fn reveal_button(context: &RequestContext, params: &Params) -> Html {
     html! {
         @if context.access.payloads {
             form.row method="post" action={ (params.link("look")) "#content" } {
@@ -85,7 +85,7 @@ pub(super) fn reveal_button(context: &RequestContext, params: &Params) -> Markup
     }
 }
 
-pub(super) fn redacted(delivery: &Delivery) -> Markup {
+pub(super) fn redacted(delivery: &Delivery) -> Html {
     let headers = delivery.headers();
     let names = html! { ul.chips { @for (name, _) in headers.iter().take(MAX_HEADERS) { li { (short_text(&**name)) } } } };
     let size =
@@ -93,7 +93,7 @@ pub(super) fn redacted(delivery: &Delivery) -> Markup {
     facts([("Headers", (!headers.is_empty()).then_some(names)), ("Payload", Some(cell(size)))])
 }
 
-pub(super) fn full(delivery: &Delivery, view: Option<&str>, params: &Params) -> Markup {
+pub(super) fn full(delivery: &Delivery, view: Option<&str>, params: &Params) -> Html {
     let headers = delivery.headers();
     let rows = headers.iter().take(MAX_HEADERS).map(|(name, value)| {
         [short_text(&**name), value.as_ref().map_or_else(|| html! { span.quiet { "no value" } }, long_text)]

@@ -4,7 +4,7 @@ pub(super) mod errors;
 
 use einmal::Delivery;
 use einmal::operator::{Actor, DeadLetterInfo, DeadLetterKind, Redrivability};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{content, held_keys};
 use crate::actions::dead_letters::DeadLetterAction;
@@ -58,9 +58,9 @@ async fn find(context: &RequestContext) -> Result<DeadLetterInfo, Problem> {
 /// the highlighted button is the next step towards running the message.
 pub(super) async fn heading(
     context: &RequestContext,
-    title: &Markup,
+    title: &Html,
     dead_letter: &DeadLetterInfo,
-) -> Result<Markup, Problem> {
+) -> Result<Html, Problem> {
     let state = context.operator().redrivability(dead_letter).await?;
     let params = filter::for_dead_letter(dead_letter);
     let [next_step, discard] = DeadLetterAction::available_for(&params);

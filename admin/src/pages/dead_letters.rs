@@ -5,7 +5,7 @@ pub(crate) mod groups;
 use einmal::__private::without_payloads;
 use einmal::Timestamp;
 use einmal::operator::{DeadLetterInfo, error_heading};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub(crate) use self::groups::{group_link, group_title};
 use crate::actions::dead_letters::DeadLetterAction;
@@ -100,7 +100,7 @@ async fn render(context: RequestContext) -> PageResult {
     Ok(context.page(title, "letters", &body))
 }
 
-fn selection_controls(params: &Params) -> Markup {
+fn selection_controls(params: &Params) -> Html {
     html! {
         .row {
             // Without `picked`, a form with no checked box would select everything that matches the filter.
@@ -117,7 +117,7 @@ fn selection_controls(params: &Params) -> Markup {
 }
 
 /// Lists the first of a message ID's dead letters. If there are more, it links to the lists that `params` selects.
-pub(crate) fn excerpt(dead_letters: &[DeadLetterInfo], params: &Params, now: Timestamp) -> Markup {
+pub(crate) fn excerpt(dead_letters: &[DeadLetterInfo], params: &Params, now: Timestamp) -> Html {
     html! {
         (list(dead_letters.get(..EXCERPT_SIZE).unwrap_or(dead_letters), now, false))
         @if dead_letters.len() > EXCERPT_SIZE {
@@ -129,7 +129,7 @@ pub(crate) fn excerpt(dead_letters: &[DeadLetterInfo], params: &Params, now: Tim
     }
 }
 
-fn list(dead_letters: &[DeadLetterInfo], now: Timestamp, has_check_boxes: bool) -> Markup {
+fn list(dead_letters: &[DeadLetterInfo], now: Timestamp, has_check_boxes: bool) -> Html {
     let rows = dead_letters.iter().map(|dead_letter| {
         [
             html! {
@@ -152,7 +152,7 @@ fn list(dead_letters: &[DeadLetterInfo], now: Timestamp, has_check_boxes: bool) 
     )
 }
 
-fn link_to(dead_letter: &DeadLetterInfo) -> Markup {
+fn link_to(dead_letter: &DeadLetterInfo) -> Html {
     html! {
         a.id href=(filter::for_dead_letter(dead_letter).link("letter")) {
             @match &dead_letter.key {

@@ -3,7 +3,7 @@
 use einmal::__private::{HeldKey, find_held_by};
 use einmal::operator::{DeadLetterInfo, DeadLetterKind, QueueEntry, error_heading};
 use einmal::{DedupKey, MessageId, Scope, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::queue;
 use crate::components::{facts, table};
@@ -13,7 +13,7 @@ use crate::problem::Problem;
 use crate::text::{count, long_text};
 
 /// Renders a result of the search.
-pub(super) fn search_result(context: &RequestContext, key: &HeldKey) -> Markup {
+pub(super) fn search_result(context: &RequestContext, key: &HeldKey) -> Html {
     let HeldKey { holder, .. } = key;
     let now = context.operator().now();
     let list = Params::new("queue", &key.queue);
@@ -37,7 +37,7 @@ pub(super) async fn held_by_message(
     context: &RequestContext,
     queue: &str,
     key: &DedupKey,
-) -> Result<Markup, Problem> {
+) -> Result<Html, Problem> {
     let found = find_held_by(context.operator(), queue, key).await?;
     Ok(html! {
         @for held_key in &found {
@@ -53,7 +53,7 @@ pub(super) async fn held_by_message(
 pub(super) async fn held_by_dead_letter(
     context: &RequestContext,
     dead_letter: &DeadLetterInfo,
-) -> Result<Markup, Problem> {
+) -> Result<Html, Problem> {
     match holder_key(dead_letter) {
         Some(key) => held_by_message(context, &dead_letter.queue, &key).await,
         None => Ok(html! {}),
@@ -74,7 +74,7 @@ fn holder_key(dead_letter: &DeadLetterInfo) -> Option<DedupKey> {
     }
 }
 
-fn held_messages(key: &HeldKey, now: Timestamp) -> Markup {
+fn held_messages(key: &HeldKey, now: Timestamp) -> Html {
     let row = |entry: &QueueEntry| [queue::id(&key.queue, entry), queue::state(entry, now)];
     html! {
         p {

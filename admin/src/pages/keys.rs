@@ -8,7 +8,7 @@ use einmal::__private::is_cancelled;
 use einmal::Timestamp;
 use einmal::operator::{Key, error_heading};
 use einmal::store::{RecordQuery, State};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{badge, cell, field, message_link, table};
 use crate::context::{PageResult, RequestContext};
@@ -87,7 +87,7 @@ pub(crate) async fn search_keys(
 }
 
 /// Renders the links below a page of `len` keys. A store's cursor only moves forward, so there is no previous page.
-pub(crate) fn page_links(context: &RequestContext, page: &str, next: Option<&str>, len: usize) -> Markup {
+pub(crate) fn page_links(context: &RequestContext, page: &str, next: Option<&str>, len: usize) -> Html {
     let first = context.query.get("after").map(|_| context.query.clone().with("after", "").link(page));
     html! {
         @if first.is_some() || next.is_some() {
@@ -117,15 +117,15 @@ pub(crate) const fn explain_state(state: State) -> &'static str {
 }
 
 /// The store records a cancelled job as failed, although nothing went wrong.
-pub(crate) fn state_of(key: &Key) -> Markup {
+pub(crate) fn state_of(key: &Key) -> Html {
     if is_cancelled(key) { badge("", "cancelled") } else { state(key.state) }
 }
 
-fn state(state: State) -> Markup {
+fn state(state: State) -> Html {
     html! { @for (_, _, text, tone) in STATES.iter().filter(|(known, ..)| *known == state) { (badge(tone, text)) } }
 }
 
-pub(crate) fn list(keys: &[Key], if_empty: &str) -> Markup {
+pub(crate) fn list(keys: &[Key], if_empty: &str) -> Html {
     let rows = keys.iter().map(|key| {
         let details = html! {
             @if let Some(owner) = &key.owner { "worker " span.id { (short_text(owner)) } }

@@ -6,7 +6,7 @@ use einmal::operator::{
     AuditEntry, Key, KeyHistory, Operator, PastRedrive, StepInfo, StoredMessage, error_heading,
 };
 use einmal::store::State;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{audit, content, dead_letter, dead_letters, held_keys, keys, queue};
 use crate::actions::decide;
@@ -135,7 +135,7 @@ async fn explain_missing_dead_letter(
     ))
 }
 
-fn stored_card(context: &RequestContext, stored: &StoredMessage) -> Markup {
+fn stored_card(context: &RequestContext, stored: &StoredMessage) -> Html {
     let list = Params::new("queue", &stored.queue);
     let entry = entry_of(stored);
     html! {
@@ -158,7 +158,7 @@ fn stored_card(context: &RequestContext, stored: &StoredMessage) -> Markup {
 }
 
 /// Lists the redrives that ran the message, alone or with others. They outlast its dead letter.
-fn redrives_card(redrives: &[PastRedrive], now: Timestamp) -> Markup {
+fn redrives_card(redrives: &[PastRedrive], now: Timestamp) -> Html {
     let row = |redrive: &PastRedrive| {
         [
             relative_time_and_date(redrive.at, now),
@@ -178,7 +178,7 @@ fn redrives_card(redrives: &[PastRedrive], now: Timestamp) -> Markup {
 }
 
 /// Renders nothing for a message without steps.
-fn steps_card(steps: &[StepInfo], now: Timestamp, has_dead_letter: bool) -> Markup {
+fn steps_card(steps: &[StepInfo], now: Timestamp, has_dead_letter: bool) -> Html {
     let row = |step: &StepInfo| {
         let since = relative_time_and_date(step.in_doubt_since.unwrap_or(step.at), now);
         [short_text(&step.name), cell(step.label()), since, short_text(&step.key)]
@@ -200,7 +200,7 @@ fn steps_card(steps: &[StepInfo], now: Timestamp, has_dead_letter: bool) -> Mark
     }
 }
 
-pub(crate) fn key_details(key: &Key) -> Markup {
+pub(crate) fn key_details(key: &Key) -> Html {
     let time = |at: Option<_>| at.map(|at| relative_time_and_date(at, key.now));
     let if_any = |times: u32| (times > 0).then(|| cell(number(times)));
     let explanation = match is_cancelled(key) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use einmal::__private::sample_all_retries;
 use einmal::operator::{OperatorError, Overview, Period, Report};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::timeout;
 
 use super::queues::dead_letter_count;
@@ -106,7 +106,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     Ok(context.page("Overview", "overview", &body))
 }
 
-fn section<T>(context: &RequestContext, data: &Loaded<T>, render: impl FnOnce(&T) -> Markup) -> Markup {
+fn section<T>(context: &RequestContext, data: &Loaded<T>, render: impl FnOnce(&T) -> Html) -> Html {
     let link = context.query.only(&activity::PARAMS).with("wait", "1").link("overview");
     match data {
         Some(Ok(data)) => render(data),
@@ -118,7 +118,7 @@ fn section<T>(context: &RequestContext, data: &Loaded<T>, render: impl FnOnce(&T
 }
 
 /// Renders the row of key figures.
-fn figures(overview: &Overview, reports: Option<&[Report]>) -> Markup {
+fn figures(overview: &Overview, reports: Option<&[Report]>) -> Html {
     let from_reports = |text: fn(&[Report]) -> String| reports.map_or_else(|| "…".to_owned(), text);
     let queues = &overview.queues;
     let dead: u64 = queues.iter().map(dead_letter_count).sum();

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Redirect};
 use einmal::__private::{find_scope, holding_dead_letter_key, is_destination};
 use einmal::operator::{EntryState, Operator, QueueEntry, error_heading};
 use einmal::{Scope, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::dead_letters::DeadLetterAction;
 use crate::components::{badge, cell, message_link, table};
@@ -110,12 +110,12 @@ async fn find_other_name(operator: &Operator, name: &str) -> Result<Option<Strin
 }
 
 /// Links the entry's ID to its page. The scope of an outbox message is its queue.
-pub(crate) fn id(queue: &str, entry: &QueueEntry) -> Markup {
+pub(crate) fn id(queue: &str, entry: &QueueEntry) -> Html {
     let link = || Params::new("scope", queue).with("id", &entry.id).link("message");
     entry.key.as_ref().map_or_else(|| html! { a.id href=(link()) { (short_text(&entry.id)) } }, message_link)
 }
 
-pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
+pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Html {
     let (tone, time) = match entry.state {
         // A retry has been due for a shorter time than it has waited.
         EntryState::Waiting => {
@@ -137,7 +137,7 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Markup {
     }
 }
 
-pub(crate) fn buttons(query: &Params, entry: &QueueEntry) -> Markup {
+pub(crate) fn buttons(query: &Params, entry: &QueueEntry) -> Html {
     let params = query.only(&PARAMS).with("entry", &entry.handle);
     html! {
         @if let Some(key) = holding_dead_letter_key(entry) {

@@ -2,7 +2,7 @@
 
 use einmal::__private::is_destination;
 use einmal::operator::{Operator, Pause, Queue};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{badge, cell, table};
 use crate::context::{PageResult, RequestContext};
@@ -30,7 +30,7 @@ pub(crate) async fn paused<'a>(
 }
 
 /// Warns that nothing in `queue` runs, if a pause stops it.
-pub(crate) async fn pause_notice(context: &RequestContext, queue: &str) -> Result<Markup, Problem> {
+pub(crate) async fn pause_notice(context: &RequestContext, queue: &str) -> Result<Html, Problem> {
     let pauses = context.operator().pauses().await?;
     let Some(pause) = pauses.iter().find(|pause| pause.holds_queue(queue)) else { return Ok(html! {}) };
     if is_destination(context.operator(), queue).await? {

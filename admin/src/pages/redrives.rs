@@ -2,7 +2,7 @@
 
 use einmal::__private::explain_redrive_wait;
 use einmal::operator::{Pause, Redrive, RedriveState};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::badge;
 use crate::context::RequestContext;
@@ -12,7 +12,7 @@ use crate::text::{count, number, relative_time, short_text};
 /// The maximum number of finished redrives that are shown.
 const MAX_FINISHED: usize = 3;
 
-pub(crate) fn in_progress(context: &RequestContext, redrives: &[Redrive], pauses: &[Pause]) -> Markup {
+pub(crate) fn in_progress(context: &RequestContext, redrives: &[Redrive], pauses: &[Pause]) -> Html {
     let open: Vec<_> = redrives.iter().filter(|redrive| !redrive.state.has_ended()).collect();
     html! {
         section.card #redrives hidden[open.is_empty()] {
@@ -22,7 +22,7 @@ pub(crate) fn in_progress(context: &RequestContext, redrives: &[Redrive], pauses
     }
 }
 
-pub(crate) fn finished(context: &RequestContext, redrives: &[Redrive]) -> Markup {
+pub(crate) fn finished(context: &RequestContext, redrives: &[Redrive]) -> Html {
     let ended: Vec<_> =
         redrives.iter().filter(|redrive| redrive.state.has_ended()).take(MAX_FINISHED).collect();
     html! {
@@ -38,7 +38,7 @@ pub(crate) fn summary(
     redrive: &Redrive,
     pauses: &[Pause],
     offers_stop: bool,
-) -> Markup {
+) -> Html {
     let can_stop = matches!(redrive.state, RedriveState::Waiting | RedriveState::Running);
     let (tone, state, note) = match redrive.state {
         _ if can_stop && pauses.iter().any(|pause| pause.holds_queue(&redrive.queue)) => {
@@ -106,6 +106,6 @@ pub(crate) fn summary(
 }
 
 /// Names the errors of a redrive. A stored plan without a description has only its size.
-pub(crate) fn title(redrive: &Redrive) -> Markup {
+pub(crate) fn title(redrive: &Redrive) -> Html {
     redrive.what.as_ref().map_or_else(|| short_text(count(redrive.total as u64, "dead letter")), short_text)
 }

@@ -7,7 +7,7 @@ use einmal::__private::{HeldKey, WaitingMessages, find_held_keys, find_waiting};
 use einmal::operator::{DeadLetterInfo, Filter, Key};
 use einmal::store::RecordQuery;
 use einmal::{DedupKey, MessageId};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{dead_letters, held_keys, keys};
 use crate::components::{field, message_link, with_progress};
@@ -162,7 +162,7 @@ impl Findings {
 }
 
 /// Says what is known about the searched text as an ordering key, if nothing was found.
-fn explain_ordering_key(context: &RequestContext) -> Markup {
+fn explain_ordering_key(context: &RequestContext) -> Html {
     let dead_letters = Params::new("record_key", context.query.get("id").unwrap_or_default()).link("letters");
     html! {
         p.quiet {
@@ -177,7 +177,7 @@ fn explain_ordering_key(context: &RequestContext) -> Markup {
     }
 }
 
-fn results(context: &RequestContext, findings: &Findings, held: &[HeldKey]) -> Markup {
+fn results(context: &RequestContext, findings: &Findings, held: &[HeldKey]) -> Html {
     let if_empty =
         if held.is_empty() { findings.explain_no_records() } else { "No record with this ID was found." };
     html! {

@@ -1,6 +1,6 @@
 //! Renders a payload as indented JSON, as text or as a hex dump.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::IgnoredAny;
 
 use crate::params::Params;
@@ -11,7 +11,7 @@ const MAX_HEX_BYTES: usize = 16 * 1024;
 const MAX_INDENT: usize = 32;
 
 /// Renders the payload in the `requested` view, or else in the view that suits it. `params` selects its message.
-pub(super) fn viewer(payload: &[u8], requested: Option<&str>, params: &Params) -> Markup {
+pub(super) fn viewer(payload: &[u8], requested: Option<&str>, params: &Params) -> Html {
     let json = str::from_utf8(payload).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok());
     let (view, (content, is_complete)) = match (requested, json) {
         (Some("json") | None, Some(json)) => {

@@ -1,12 +1,12 @@
 //! Renders why a dead letter failed: the chain of causes, and the errors of earlier attempts.
 
 use einmal::operator::{DeadLetterInfo, error_chain, error_heading};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{cell, table};
 use crate::text::{date, explain_reason, long_text, reason_label, short_text};
 
-pub(crate) fn card(dead_letter: &DeadLetterInfo) -> Markup {
+pub(crate) fn card(dead_letter: &DeadLetterInfo) -> Html {
     let (last, earlier) = match dead_letter.failed_attempts.split_last() {
         Some((last, earlier)) if last.attempt == dead_letter.attempts => (Some(last), earlier),
         _ => (None, &*dead_letter.failed_attempts),
@@ -37,7 +37,7 @@ pub(crate) fn card(dead_letter: &DeadLetterInfo) -> Markup {
     }
 }
 
-fn chain(errors: &[String]) -> Markup {
+fn chain(errors: &[String]) -> Html {
     html! {
         ol.chain {
             @for (depth, error) in error_chain(errors).enumerate() {

@@ -3,7 +3,7 @@
 
 use einmal::Timestamp;
 use einmal::operator::{DeadLetterKind, Group, Variant};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions::dead_letters::DeadLetterAction;
 use crate::context::RequestContext;
@@ -19,7 +19,7 @@ pub(crate) fn group_link(group: &Group) -> String {
 }
 
 /// Renders the most specific error that all dead letters of the group have.
-pub(crate) fn group_title(group: &Group) -> Markup {
+pub(crate) fn group_title(group: &Group) -> Html {
     long_text(match (group.error.as_deref(), &*group.variants) {
         (None, _) => "Various other errors",
         (Some(""), _) => reason_label(&group.reason),
@@ -47,7 +47,7 @@ fn limit_to(params: Params, count: u64) -> Params {
 }
 
 /// Renders a group with its buttons. `is_only` says that no other group matches the filter.
-pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Markup {
+pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Html {
     let current = filter::params(&context.query);
     let now = context.operator().now();
     // The filter may name a variant, and the group's ID would widen it.
@@ -94,7 +94,7 @@ pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Mar
     }
 }
 
-fn buttons(group: &Group, params: &Params) -> Markup {
+fn buttons(group: &Group, params: &Params) -> Html {
     let can_redrive = group.example.kind != DeadLetterKind::Unreadable;
     html! {
         p.buttons {
@@ -108,14 +108,14 @@ fn buttons(group: &Group, params: &Params) -> Markup {
     }
 }
 
-fn origin(group: &Group) -> Markup {
+fn origin(group: &Group) -> Html {
     html! {
         (long_text(&group.scope)) " · "
         span title=(explain_reason(&group.reason)) { (long_text(reason_label(&group.reason))) }
     }
 }
 
-fn occurrences(first: Timestamp, last: Timestamp, now: Timestamp) -> Markup {
+fn occurrences(first: Timestamp, last: Timestamp, now: Timestamp) -> Html {
     html! {
         small {
             @for (label, at) in [("First seen ", first), ("Last seen ", last)] {
@@ -126,7 +126,7 @@ fn occurrences(first: Timestamp, last: Timestamp, now: Timestamp) -> Markup {
 }
 
 /// Renders the errors of a selection with their counts, for a confirmation page.
-pub(crate) fn summary(groups: &[Group]) -> Markup {
+pub(crate) fn summary(groups: &[Group]) -> Html {
     let omitted: u64 = groups.iter().skip(MAX_IN_SUMMARY).map(|group| group.count).sum();
     html! {
         dl.preview #errors {

@@ -1,7 +1,7 @@
 //! The overview's charts of what the workers did, and the links that choose their period and scope.
 
 use einmal::operator::{Activity, ActivityPoint, Period};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::chart::TimeAxis;
 use crate::params::Params;
@@ -14,7 +14,7 @@ fn link(query: &Params, name: &str, value: &str, section: &str) -> String {
     format!("{}#{section}", query.only(&PARAMS).with(name, value).link("overview"))
 }
 
-pub(super) fn periods(query: &Params, current: Period, section: &str) -> Markup {
+pub(super) fn periods(query: &Params, current: Period, section: &str) -> Html {
     html! {
         .pills role="group" aria-label="Period of the charts" {
             @for (period, value, name) in [(Period::Hour, "", "Last hour"), (Period::Day, "day", "Last 24 hours")] {
@@ -26,7 +26,7 @@ pub(super) fn periods(query: &Params, current: Period, section: &str) -> Markup 
     }
 }
 
-pub(super) fn render(query: &Params, history: &[Activity], axis: TimeAxis) -> Markup {
+pub(super) fn render(query: &Params, history: &[Activity], axis: TimeAxis) -> Html {
     let scopes = || history.iter().map(|activity| activity.scope.as_str());
     let chosen = scopes().find(|scope| query.get("scope") == Some(*scope));
     let figure = |name: &str, unit: &str, tone: &str, value: fn(&ActivityPoint) -> u64| {

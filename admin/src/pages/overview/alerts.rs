@@ -5,7 +5,7 @@ use std::time::Duration;
 use einmal::__private::stops_nothing;
 use einmal::Timestamp;
 use einmal::operator::{Pause, Queue, Redrive, RedriveState, WorkerStatus, error_heading};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::endpoints::still_running;
 use super::workers::by_scope;
@@ -23,7 +23,7 @@ pub(super) fn pauses(
     pauses: &[Pause],
     redrives: &[Redrive],
     status: Option<&WorkerStatus>,
-) -> Markup {
+) -> Html {
     html! {
         @for pause in pauses {
             .notice.warn data-alert="paused" {
@@ -51,7 +51,7 @@ pub(super) fn pauses(
     }
 }
 
-pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Markup {
+pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Html {
     html! {
         @for (scope, reports) in by_scope(&status.reports) {
             @if let Some(retries) = reports.iter().find_map(|one| one.retries.as_ref()) {
@@ -73,7 +73,7 @@ pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Markup {
     }
 }
 
-pub(super) fn queues(queues: &[Queue], paused: &[&str]) -> Markup {
+pub(super) fn queues(queues: &[Queue], paused: &[&str]) -> Html {
     let dead: u64 = queues.iter().map(dead_letter_count).sum();
     let unattended = queues.iter().filter(|queue| is_unattended(queue, paused)).count() as u64;
     html! {
@@ -96,7 +96,7 @@ pub(super) fn queues(queues: &[Queue], paused: &[&str]) -> Markup {
 }
 
 /// Reports the result of the last redrive in one line, because its progress leaves the first screen when it ends.
-pub(super) fn last_redrive(redrives: &[Redrive], now: Timestamp) -> Markup {
+pub(super) fn last_redrive(redrives: &[Redrive], now: Timestamp) -> Html {
     let last = redrives.iter().max_by_key(|redrive| redrive.at);
     let Some(Redrive { state, counts, at, total, .. }) = last.filter(|last| last.state.has_ended()) else {
         return html! {};

@@ -5,20 +5,20 @@ use std::collections::BTreeSet;
 use einmal::__private::{EndpointReport, endpoints_of, ignoring_pause};
 use einmal::Scope;
 use einmal::operator::{Pause, WorkerStatus};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{badge, cell, table};
 use crate::text::{long_text, number, short_text};
 
 /// Names the parts of `scope` that ignore a pause, if it has any.
-pub(crate) fn still_running(status: &WorkerStatus, scope: &Scope) -> Option<Markup> {
+pub(crate) fn still_running(status: &WorkerStatus, scope: &Scope) -> Option<Html> {
     let kinds: BTreeSet<_> = ignoring_pause(status, scope).map(|endpoint| endpoint.kind.as_str()).collect();
     let kinds = Vec::from_iter(kinds).join(" and its ");
     let text = format!("Handlers keep running in its {kinds}, which can't be paused.");
     (!kinds.is_empty()).then(|| short_text(text))
 }
 
-pub(super) fn render(status: &WorkerStatus, pauses: &[Pause]) -> Markup {
+pub(super) fn render(status: &WorkerStatus, pauses: &[Pause]) -> Html {
     let ignoring: Vec<_> = pauses.iter().flat_map(|pause| ignoring_pause(status, &pause.scope)).collect();
     let row = |endpoint: &EndpointReport| {
         let (tone, state) = match endpoint {

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use einmal::Timestamp;
 use einmal::operator::{Filter, Group, Operator, OperatorError};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::chart::TimeAxis;
 use crate::pages::dead_letters::{group_link, group_title};
@@ -35,7 +35,7 @@ pub(super) async fn read(
     Ok(groups)
 }
 
-pub(super) fn render(groups: &[(Group, Vec<u64>)], axis: TimeAxis, now: Timestamp) -> Markup {
+pub(super) fn render(groups: &[(Group, Vec<u64>)], axis: TimeAxis, now: Timestamp) -> Html {
     // With separate scales, a trickle would look like an outage.
     let scale = groups.iter().take(MAX_GROUPS).flat_map(|(_, counts)| counts).copied().max().unwrap_or(1);
     html! {

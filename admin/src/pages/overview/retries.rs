@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryCounts, RetryGroup};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{cell, table};
 use crate::pages::queue::retries::next_attempt;
@@ -15,7 +15,7 @@ const MAX_GROUPS: usize = 5;
 /// Outside a consumer's queue, a store may stop counting the held messages of a key at this number.
 const MAX_COUNTED: u64 = 100;
 
-pub(super) fn render(queues: &[Retries], now: Timestamp) -> Markup {
+pub(super) fn render(queues: &[Retries], now: Timestamp) -> Html {
     let mut groups: Vec<(&RetryCounts, &RetryGroup)> = Vec::new();
     for retries in queues {
         groups.extend(retries.groups.iter().map(|group| (&retries.counts, group)));
@@ -30,7 +30,7 @@ pub(super) fn render(queues: &[Retries], now: Timestamp) -> Markup {
     }
 }
 
-fn row(counts: &RetryCounts, group: &RetryGroup, now: Timestamp) -> [Markup; 5] {
+fn row(counts: &RetryCounts, group: &RetryGroup, now: Timestamp) -> [Html; 5] {
     let link = Params::new("queue", &counts.queue).with("group", &group.id).link("queue");
     let about = if counts.is_estimate { "about " } else { "" };
     let may_be_capped = group.held >= MAX_COUNTED && !counts.queue.starts_with("consumer:");

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use einmal::Scope;
 use einmal::operator::{Pause, Queue, Report, WorkerStatus};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{badge, cell, table};
 use crate::context::RequestContext;
@@ -38,7 +38,7 @@ pub(super) fn render(
     status: &WorkerStatus,
     pauses: &[Pause],
     queues: &[Queue],
-) -> Markup {
+) -> Html {
     let is_paused = |scope: &Scope| pauses.iter().any(|pause| pause.scope == *scope);
     let dead_letters = |scope: &Scope| -> u64 {
         queues.iter().filter(|queue| queue.belongs_to(scope)).map(dead_letter_count).sum()
@@ -89,7 +89,7 @@ fn state(report: &Report, is_scope_paused: bool) -> (&'static str, &'static str)
     }
 }
 
-fn scope_state(reports: &[Report], is_paused: bool) -> Markup {
+fn scope_state(reports: &[Report], is_paused: bool) -> Html {
     let mut states = BTreeMap::<_, usize>::new();
     for report in reports {
         *states.entry(state(report, is_paused)).or_default() += 1;
@@ -126,7 +126,7 @@ const WORKER_HEADINGS: [&str; 9] = [
     "#Dead-lettered",
 ];
 
-fn worker_row(report: &Report, is_scope_paused: bool) -> [Markup; 9] {
+fn worker_row(report: &Report, is_scope_paused: bool) -> [Html; 9] {
     let (tone, name) = state(report, is_scope_paused);
     [
         html! { (short_text(report.scope.as_str())) small { (short_text(&report.host)) ", pid " (report.pid) } },

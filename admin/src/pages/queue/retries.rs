@@ -3,7 +3,7 @@
 use einmal::__private::{describe_holders, stranded_remedy};
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryGroup};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::components::{cell, table};
 use crate::context::RequestContext;
@@ -12,7 +12,7 @@ use crate::text::{format_duration, long_text, number, relative_time, short_text}
 
 const MAX_GROUPS: usize = 20;
 
-pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: bool) -> Markup {
+pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: bool) -> Html {
     let Retries { counts, groups, .. } = retries;
     let now = context.operator().now();
     let row = |group: &RetryGroup| {
@@ -47,7 +47,7 @@ pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: 
 }
 
 /// A worker retries failed messages early to test whether their cause is gone, so their time is only a limit.
-pub(crate) fn next_attempt(group: &RetryGroup, now: Timestamp) -> Markup {
+pub(crate) fn next_attempt(group: &RetryGroup, now: Timestamp) -> Html {
     if group.due_at <= now {
         return cell("now");
     }
