@@ -403,7 +403,7 @@ async fn redrive_and_duplicates_after_two_weeks_repeat_no_debit_payment_or_refun
 
     // The operator refunds another while its job is about to do the same.
     let mut by_hand = rig.database.pool.begin().await.unwrap();
-    by_hand.execute(&*Rig::refund_by_hand("b")).await.unwrap();
+    by_hand.execute(AssertSqlSafe(Rig::refund_by_hand("b"))).await.unwrap();
     rig.bank.decide("b", "declined");
     let blocked = "SELECT count(*) FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE 'UPDATE payouts%'";
