@@ -20,7 +20,7 @@ use einmal_test_support::example::{Worker, program};
 use einmal_tests::kafka::{CustomRecord, Topic};
 use example_support::{Database, assert_no_warnings, serve};
 use serde_json::{Value, json};
-use sqlx::Executor;
+use sqlx::{AssertSqlSafe, Executor};
 use tempfile::NamedTempFile;
 use tokio::sync::watch;
 
@@ -204,7 +204,7 @@ impl Rig {
     }
 
     async fn execute(&self, sql: &str) {
-        self.database.pool.execute(sql).await.unwrap();
+        self.database.pool.execute(AssertSqlSafe(sql)).await.unwrap();
     }
 
     async fn until_number(&self, sql: &str, expected: i64) {
@@ -403,7 +403,7 @@ async fn redrive_and_duplicates_after_two_weeks_repeat_no_debit_payment_or_refun
 
     // The operator refunds another while its job is about to do the same.
     let mut by_hand = rig.database.pool.begin().await.unwrap();
-    by_hand.execute(&*Rig::refund_by_hand("b")).await.unwrap();
+    by_hand.execute(AssertSqlSafe(Rig::refund_by_hand("b"))).await.unwrap();
     rig.bank.decide("b", "declined");
     let blocked = "SELECT count(*) FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE 'UPDATE payouts%'";

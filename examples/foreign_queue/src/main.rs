@@ -12,9 +12,9 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["amqp", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", features = ["amqp", "sqlx-0_9"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 
@@ -73,7 +73,7 @@ async fn main() -> anyhow::Result<()> {
         // `order_id` alone would make an order's second event a conflict with its first.
         .id_from_fields(["/order_id", "/version"])
         .order_by_field("/order_id");
-    // Without this, data that no retry can fix would be retried for 18 hours before it became a dead letter.
+    // Dead-letter values that PostgreSQL can't store, or that violate the named constraint, with no retry.
     let handler = handler(apply).classify(reject_bad_data(&["known_status"]));
     Service::builder(store::inbox(pool).await?).consume(events, handler).run().await
 }

@@ -21,11 +21,11 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["kafka", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", features = ["kafka", "sqlx-0_9"] }
 //! reqwest = { version = "0.13", features = ["json"] }
 //! serde = { version = "1", features = ["derive"] }
 //! serde_json = "1"
-//! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 
@@ -184,6 +184,7 @@ async fn main() -> anyhow::Result<()> {
     let payouts = Kafka::from_env()?.subscribe(topic, &group).id_at("/id").order_by_key();
     // The keys only let payouts run concurrently, so a refused one must not hold the later ones of its account.
     let payouts = payouts.durable_retries(DurableRetries::default().dead_letter_holds_key(false));
+    // Dead-letter values that PostgreSQL can't store, or that violate the named constraint, with no retry.
     let on_payout =
         handler(debit).with_state(transfers.clone()).classify(reject_bad_data(&["positive_amount"]));
     let checks = Consumer::jobs(&transfers).policy(Policy::builder().max_age(MAX_PENDING).build()?);

@@ -19,9 +19,9 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["api", "kafka", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", features = ["api", "kafka", "sqlx-0_9"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 
@@ -140,6 +140,7 @@ async fn main() -> anyhow::Result<()> {
         .order_by_field("/reservation");
     Service::builder(store)
         .api_in_tx(api)
+        // Dead-letter values that PostgreSQL can't store, or that violate this constraint, with no retry.
         .consume(payments, handler(pay).classify(reject_bad_data(&["positive_amount"])))
         .consume(Consumer::jobs(&timers).follows("payments"), handler(release))
         .serve(var("LISTEN")?, Router::new())

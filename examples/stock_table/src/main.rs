@@ -15,9 +15,9 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["kafka", "sqlx"] }
+//! einmal-app = { path = "../einmal/app", features = ["kafka", "sqlx-0_9"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.8", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 
@@ -83,6 +83,7 @@ async fn main() -> anyhow::Result<()> {
         // The items of one partition run concurrently, so a locked row delays only its own item.
         .order_by_key()
         .durable_retries(DurableRetries::default().overtake(true));
+    // Dead-letter values that PostgreSQL can't store, or that violate the named constraint, with no retry.
     // A change has the whole quantity, so no retry can satisfy this constraint. With "subtract 5", don't name it.
     let apply =
         handler(apply).with_state(low_stock.clone()).classify(reject_bad_data(&["stock_quantity_check"]));
