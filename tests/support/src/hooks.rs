@@ -43,7 +43,7 @@ macro_rules! forward {
         }
     )*};
 }
-#[cfg(feature = "app")]
+#[cfg(any(feature = "app", feature = "worker"))]
 pub(crate) use forward;
 
 /// Replaces methods of [`DedupStore`]. Implement it with `#[async_trait]`.

@@ -30,7 +30,7 @@ pub mod handlers;
 pub mod hooks;
 #[cfg(feature = "http")]
 pub mod http;
-#[cfg(feature = "app")]
+#[cfg(any(feature = "app", feature = "worker"))]
 pub mod ledger;
 pub mod logs;
 #[cfg(feature = "redis")]
