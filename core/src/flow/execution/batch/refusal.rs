@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use super::BatchMember;
-use super::searches::Search;
+use super::searches::{RefusedCall, Search};
 use crate::flow::admission::window::{MAX_PAUSE, Snooze};
 use crate::flow::outcome::deferral::{self, MIN_SNOOZE};
 use crate::flow::{BatchSlot, BatchState, Flow, Order, Starter};
@@ -76,8 +76,14 @@ impl Refusal {
             searches.record_refusal(key);
         }
         let is_costly = self.snooze.is_some() && !window.blames_keys(now);
+        let call = RefusedCall {
+            ended_at: now,
+            duration: call_time,
+            has_failed_keys_only: keys.were_all_refused,
+            is_costly,
+        };
         // This can use up an allowance, so it is called only if a search would follow.
-        let may_search = || searches.allows(self.search, now, call_time, keys.were_all_refused, is_costly);
+        let may_search = || searches.allows(self.search, call);
 
         let Some(delay) = self.snooze else {
             return if batch.len() > 1 && may_search() { Next::Bisect } else { Next::Wait };
