@@ -159,7 +159,6 @@ async fn messages_without_ids_keep_their_places_under_the_last_release() {
     assert_eq!(traffic.booked().await, [0, 10, 20, 30]);
 }
 
-/// The service stops when its standard input is closed, and so also when the test fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a service of the last release"]
 async fn command_of_the_last_release_works_through_todays_socket() {
@@ -185,6 +184,7 @@ fn released_program() -> Command {
     Command::new(std::env::var_os("EINMAL_RELEASED_SERVICE").expect("upgrade.sh sets this variable"))
 }
 
+/// The service stops when its standard input is closed, and so also when the test fails.
 fn start_released(url: &str, topic: &Topic) -> Child {
     released_program().args([url, &topic.brokers, &topic.name]).stdin(Stdio::piped()).spawn().unwrap()
 }

@@ -177,7 +177,7 @@ pub enum Obstacle {
     Redrive,
     /// A running worker reports it in an error.
     Worker,
-    /// It is in an outcome that the store can't [erase in one write](crate::store::queue::QueueStore::erase_outcome).
+    /// It is in an outcome, and only a store with a queue can [erase one](crate::store::queue::QueueStore::erase_outcome).
     Store,
     /// It is in a message with several events, some of which may be other people's, and [`Erasure::whole_messages`] is
     /// not set.
@@ -195,8 +195,8 @@ impl fmt::Display for Obstacle {
                  (a message that is not split yet runs all of its events)"
             }
             Self::Store => {
-                "the store can't erase it without letting a duplicate run; upgrade or stop the worker of an embedded \
-                 store, or implement `QueueStore::erase_outcome`"
+                "a store without a queue can't erase it without letting a duplicate run; wait until its retention \
+                 ends, or forget its ID if no duplicate can arrive"
             }
             Self::Worker => {
                 "it reports the data in an error; wait until that health issue clears, or restart it"

@@ -7,7 +7,7 @@ while true do
   if not member then return reply end
   after = string.sub(member, -8)
   local row, value = row_of(queue, after)
-  -- A worker of 0.1.10 takes entries without updating the index.
+  -- An earlier release may have removed an entry without updating the index.
   if row and call('ZSCORE', queue .. 'ages', bytes_of(row.at) .. after) then
     respond(after)
     respond(value)

@@ -1,4 +1,4 @@
-//! Cases for cancelling and rescheduling accepted entries. They pass on a store that supports neither.
+//! Cases for cancelling and rescheduling accepted entries.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Cases for handing messages over to the queue, and for listing and waking the keys that they block. They pass on a
-//! store without [`InOrderQueue`].
+//! Cases for handing messages over to the queue, and for listing and waking the keys that they block.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -1,5 +1,4 @@
-//! A case in which all calls of [`InOrderQueue`](einmal::store::queue::InOrderQueue) race with outcomes. It passes on a
-//! store without them.
+//! A case in which all calls of [`InOrderQueue`](einmal::store::queue::InOrderQueue) race with outcomes.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;

@@ -216,7 +216,7 @@ fn batch_workers_each_take_one_full_batch() {
 }
 
 #[test]
-fn workers_use_shards_only_while_a_worker_without_pools_holds_the_queue() {
+fn holder_of_shards_does_not_stall_the_pool() {
     simulate(0, async |pool| {
         (0..2).for_each(|_| pool.start(pool.worker(1).durable_retries(None)));
         sleep(SECOND).await;
@@ -224,8 +224,7 @@ fn workers_use_shards_only_while_a_worker_without_pools_holds_the_queue() {
         pool.store.queue().unwrap().hold(Token::random(), lease).await.unwrap();
         sleep(2 * SECOND).await;
         pool.enqueue(2, 0, taking(5 * SECOND)).await;
-        assert_eq!(pool.done_after(7 * SECOND).await, 0, "the holder has the only shard");
-        assert_eq!(pool.done_after(8 * SECOND).await, 2);
+        assert_eq!(pool.done_after(7 * SECOND).await, 2);
     });
 }
 

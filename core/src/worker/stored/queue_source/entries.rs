@@ -85,7 +85,8 @@ impl QueueSource<'_> {
                     .is_some_and(|decoded| !self.shared.flow.origins.may_read(decoded.delivery.position())),
             follows_consumers: self.gate.is_some(),
             run: Arc::clone(run),
-            waits_in_store: self.is_durable(),
+            // In a lane, a wait in the worker would keep the whole run reserved, however long the delay is.
+            waits_in_store: self.is_durable() || run.lane.is_some(),
             history: Mutex::new(history),
             store: store.clone(),
             queue: queue.clone(),

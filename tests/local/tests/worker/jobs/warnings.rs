@@ -183,12 +183,11 @@ async fn rolling_update_while_jobs_become_due_logs_nothing() {
     for number in 1..=20 {
         schedule(&producer, &number.to_string(), number * 10 * SECOND).await;
     }
-    // The old workers are other processes, which hold the queue in a pool, or by its shards.
-    // They are too busy to take a job.
+    // The old workers are other processes, and are too busy to take a job.
     let (queue, name) = (site.store.queue().unwrap(), QueueName::new("jobs:rolled").unwrap());
     queue.join_pool(Token::random(), &name, 2 * MINUTE).await.unwrap();
     site.run_for(2 * MINUTE - SECOND).await;
-    queue.hold(Token::random(), vec![(name, 2 * MINUTE)]).await.unwrap();
+    queue.join_pool(Token::random(), &name, 2 * MINUTE).await.unwrap();
     site.run_for(2 * MINUTE + 3 * SECOND).await;
     let worker = site.worker(&site.jobs("rolled"));
     site.run_for(MINUTE).await;
