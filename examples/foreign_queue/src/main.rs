@@ -73,7 +73,7 @@ async fn main() -> anyhow::Result<()> {
         // `order_id` alone would make an order's second event a conflict with its first.
         .id_from_fields(["/order_id", "/version"])
         .order_by_field("/order_id");
-    // Dead-letter values that PostgreSQL can't store, or that violate the named constraint, with no retry.
+    // Don't retry data that PostgreSQL can't store, or that violates the constraint listed here.
     let handler = handler(apply).classify(reject_bad_data(&["known_status"]));
     Service::builder(store::inbox(pool).await?).consume(events, handler).run().await
 }

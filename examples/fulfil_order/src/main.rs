@@ -139,7 +139,7 @@ async fn main() -> Result<()> {
     // Keep the names `order-mails` and `orders`: stored IDs and waiting work belong to them.
     let mails = Jobs::builder(store.clone(), "order-mails").build()?;
     let stripe = WebhookReceiver::builder(Provider::stripe([var("STRIPE_WEBHOOK_SECRET")?])?, "orders");
-    // Dead-letter values that PostgreSQL can't store, with no retry. To add a constraint, name it in `&[]`.
+    // Don't retry data that PostgreSQL can't store, such as a NUL. Constraints not listed here are retried.
     let on_checkout = handler(fulfil).with_state(mails.clone()).classify(reject_bad_data(&[]));
     // With a `#[serde(tag = "type")]` enum instead of a router, a dead letter could not name the faulty field.
     let on_event = Router::by_json_field("/type")

@@ -184,7 +184,7 @@ async fn main() -> anyhow::Result<()> {
     let payouts = Kafka::from_env()?.subscribe(topic, &group).id_at("/id").order_by_key();
     // The keys only let payouts run concurrently, so a refused one must not hold the later ones of its account.
     let payouts = payouts.durable_retries(DurableRetries::default().dead_letter_holds_key(false));
-    // Dead-letter values that PostgreSQL can't store, or that violate the named constraint, with no retry.
+    // Don't retry data that PostgreSQL can't store, or that violates the constraint listed here.
     let on_payout =
         handler(debit).with_state(transfers.clone()).classify(reject_bad_data(&["positive_amount"]));
     let checks = Consumer::jobs(&transfers).policy(Policy::builder().max_age(MAX_PENDING).build()?);

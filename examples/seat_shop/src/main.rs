@@ -140,7 +140,7 @@ async fn main() -> anyhow::Result<()> {
         .order_by_field("/reservation");
     Service::builder(store)
         .api_in_tx(api)
-        // Dead-letter values that PostgreSQL can't store, or that violate this constraint, with no retry.
+        // Don't retry data that PostgreSQL can't store, or that violates the constraint listed here.
         .consume(payments, handler(pay).classify(reject_bad_data(&["positive_amount"])))
         .consume(Consumer::jobs(&timers).follows("payments"), handler(release))
         .serve(var("LISTEN")?, Router::new())

@@ -83,7 +83,7 @@ async fn main() -> anyhow::Result<()> {
         // The items of one partition run concurrently, so a locked row delays only its own item.
         .order_by_key()
         .durable_retries(DurableRetries::default().overtake(true));
-    // Dead-letter values that PostgreSQL can't store, or that violate the named constraint, with no retry.
+    // Don't retry data that PostgreSQL can't store, or that violates the constraint listed here.
     // A change has the whole quantity, so no retry can satisfy this constraint. With "subtract 5", don't name it.
     let apply =
         handler(apply).with_state(low_stock.clone()).classify(reject_bad_data(&["stock_quantity_check"]));
