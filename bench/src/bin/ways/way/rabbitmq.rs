@@ -29,7 +29,7 @@ pub(super) async fn measure(run: &Run<'_>) -> Result<f64> {
         Side::Einmal => {
             run.measure(consume(run, ordered(run, RabbitMq::new(&url).subscribe(&queue, NAME)))).await
         }
-        Side::HandWritten => run.measure(by_hand(run, &connection, &queue)).await,
+        Side::HandWritten => run.measure(by_hand(run, &url, &queue)).await,
     };
     channel.queue_delete(queue.as_str().into(), QueueDeleteOptions::default()).await?;
     connection.close(200, "done".into()).await?;
@@ -51,7 +51,9 @@ async fn fill(run: &Run<'_>, channel: &Channel, queue: &str) -> Result<()> {
     Ok(())
 }
 
-async fn by_hand(run: &Run<'_>, connection: &Connection, queue: &str) -> Result<()> {
+async fn by_hand(run: &Run<'_>, url: &str, queue: &str) -> Result<()> {
+    // RabbitMQ can close a connection whose consumer is cancelled while its quorum queue is being deleted.
+    let connection = Connection::connect(url, ConnectionProperties::default()).await?;
     let channel = connection.create_channel().await?;
     channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
     let options = BasicConsumeOptions::default();
