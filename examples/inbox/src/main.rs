@@ -3,7 +3,7 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", default-features = false, features = ["kafka", "logs", "sqlx-0_9"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["kafka", "sqlx-0_9"] }
 //! serde = { version = "1", features = ["derive"] }
 //! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }

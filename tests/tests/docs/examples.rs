@@ -185,6 +185,8 @@ fn readme_shows_the_handler_and_the_consumer_of_the_inbox_example() {
     );
     let dependency =
         table(&dependencies, "[dependencies]")["einmal-app"].replace("path = \"../einmal/app\"", &version);
+    // The README's part of the program installs no subscriber.
+    let dependency = dependency.replace("\"kafka\", ", "\"kafka\", \"logs\", ");
     assert!(readme.contains(&dependency), "README.md lacks {dependency}");
     let sqlx = format!("\nsqlx = {}", table(&dependencies, "[dependencies]")["sqlx"]);
     assert!(readme.contains(&sqlx), "README.md lacks {sqlx}");
