@@ -166,6 +166,18 @@ impl Rig {
         self.issues().iter().any(|reason| reason.contains(text))
     }
 
+    /// Waits until `einmal stats` shows `text` in a health issue. The probes quote no handler's error.
+    pub(super) async fn until_stats_show(&self, text: &str) {
+        let mut wait = wait(text);
+        loop {
+            let reports = self.app.operator.workers().await.unwrap();
+            if reports.iter().flat_map(|report| &report.troubles).any(|issue| issue.contains(text)) {
+                return;
+            }
+            self.sleep(&mut wait).await;
+        }
+    }
+
     pub(super) async fn until_healthy(&self) {
         self.until("health to clear", |rig| rig.health().ready && rig.issues().is_empty()).await;
     }
