@@ -6,8 +6,8 @@ use std::time::Duration;
 use einmal::StoreErrorKind;
 use einmal::claim::Token;
 use einmal::store::queue::{
-    AcceptRequest, AmendRequest, Amendment, EntryId, Handover, HandoverKind, HandoverResponse, History,
-    InOrderQueue, QueueName, QueueStore, Take, Taken, Verdict, Wake,
+    AcceptRequest, AmendRequest, Amendment, Entry, EntryId, Handover, HandoverKind, HandoverResponse,
+    History, InOrderQueue, QueueName, QueueStore, Take, Taken, Verdict, Wake,
 };
 use einmal_redis::RedisStore;
 
@@ -127,7 +127,8 @@ async fn pooled_calls_do_not_read_the_backlog(program: &Path) {
     let store = node.store().await;
     // All entries are in one shard, so this is what a call would find in a queue of 200,000.
     for delay in [Duration::ZERO, HOUR] {
-        store.push(vec![delayed("backlog", delay).entry; 12_500]).await.unwrap();
+        let with_own_key = |number: u64| Entry { order: number << 16, ..delayed("backlog", delay).entry };
+        store.push((1..=12_500).map(with_own_key).collect()).await.unwrap();
     }
     let moment = Duration::from_micros(1);
     let jobs = [
