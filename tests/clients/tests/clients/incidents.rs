@@ -168,7 +168,7 @@ async fn migration(transaction: Transaction) {
     if is_long_suite() {
         // The code is deployed before the migration that it needs.
         rig.send_with(2, None, &["SELECT currency FROM accounts"], &[]);
-        rig.until_stats_show("currency").await;
+        rig.until_failure_is_reported("currency").await;
         rig.database.execute("ALTER TABLE accounts ADD currency TEXT").await;
     }
     rig.finish().await;
@@ -221,7 +221,7 @@ async fn tenants(transaction: Transaction) {
         rig.send(BATCH);
         rig.check_without(failing).await;
         if is_long_suite() {
-            rig.until_stats_show("RESET ROLE").await;
+            rig.until_failure_is_reported("RESET ROLE").await;
         }
         rig.database.execute(&grant(if let Step(..) = transaction { "public" } else { "einmal" })).await;
     } else {

@@ -11,6 +11,7 @@ use einmal::worker::Health;
 use einmal::{Delivery, Position};
 use einmal_services::wait::Wait;
 use einmal_services::{server_folder, short_or_long};
+use einmal_test_support::logs::Logs;
 use einmal_test_support::service::{Collect, TIMEOUT};
 use einmal_testkit::{Handle, Settlement};
 use tempfile::TempDir;
@@ -46,6 +47,8 @@ impl Rig {
         server: Server,
         timeout: Option<Duration>,
     ) -> Option<Self> {
+        // This starts the capture.
+        Logs::warnings();
         let kind = transaction.database().unwrap_or(Kind::Sqlite);
         let database = Box::pin(Database::create(kind, server)).await?;
         let (folder, handlers) =
@@ -166,16 +169,10 @@ impl Rig {
         self.issues().iter().any(|reason| reason.contains(text))
     }
 
-    /// Waits until `einmal stats` shows `text` in a health issue. The probes quote no handler's error.
-    pub(super) async fn until_stats_show(&self, text: &str) {
-        let mut wait = wait(text);
-        loop {
-            let reports = self.app.operator.workers().await.unwrap();
-            if reports.iter().flat_map(|report| &report.troubles).any(|issue| issue.contains(text)) {
-                return;
-            }
-            self.sleep(&mut wait).await;
-        }
+    /// Waits until health reports a waiting message, and the log has `error`. The probes quote no handler's error.
+    pub(super) async fn until_failure_is_reported(&self, error: &str) {
+        self.until("health to report the waiting messages", |rig| rig.reports("wait")).await;
+        self.until("the log to show the error", |_| Logs::warnings().count(&[error]) > 0).await;
     }
 
     pub(super) async fn until_healthy(&self) {

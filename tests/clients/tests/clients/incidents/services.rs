@@ -8,7 +8,6 @@ use std::time::Duration;
 use diesel::QueryDsl;
 use diesel_async::AsyncPgConnection;
 use diesel_async::pooled_connection::{AsyncDieselConnectionManager, deadpool};
-use einmal::operator::Operator;
 use einmal::store::embedded::EmbeddedView;
 use einmal::{DedupStore, FjallTx, SledTx};
 use einmal_app::extract::Attempt;
@@ -181,7 +180,6 @@ pub(super) struct App {
     pub(super) receipts: Collect,
     pub(super) handle: ServiceHandle,
     pub(super) running: RunningService,
-    pub(super) operator: Operator,
     /// Set for the inboxes of the embedded stores.
     pub(super) open_tree: Option<OpenTree>,
 }
@@ -257,10 +255,9 @@ impl App {
         if let Some(timeout) = timeout {
             consumer = consumer.policy(Policy::builder().lease(timeout).time_limit(timeout * 2).build()?);
         }
-        let operator = Operator::new(store.clone());
         let service =
             Service::builder(store).consume(consumer, handler).destination("receipts", receipts.clone());
         let (handle, running) = service.start().await?;
-        Ok(Self { broker, receipts, handle, running, operator, open_tree: None })
+        Ok(Self { broker, receipts, handle, running, open_tree: None })
     }
 }
