@@ -26,10 +26,11 @@ async fn failing_job_delays_only_the_later_jobs_of_its_key_and_scope() {
 #[tokio::test]
 async fn job_with_successors_waits_in_the_store_even_without_durable_retries() {
     let world = World::new();
-    world.fail("a1", || Failure::retry_after(HOUR / 20));
-    world.enqueue("a1 a2").await;
+    // The first job is taken by itself, and the others as one run.
+    world.fail("a2", || Failure::retry_after(HOUR / 20));
+    world.enqueue("a1 a2 a3").await;
     let _worker = world.job_worker(None);
-    assert_eq!(world.done_after(5).await, "");
+    assert_eq!(world.done_after(5).await, "a1");
     let queue = world.store.queue().unwrap();
     let name = QueueName::new("jobs:q").unwrap();
     let blocked = queue.blocked_keys(&name, None, 9).await.unwrap().orders;
