@@ -47,7 +47,7 @@ async fn restart_and_switchover_reread_only_duplicates() {
 #[tokio::test(flavor = "multi_thread")]
 async fn handler_that_runs_during_a_switchover_is_not_cancelled() {
     let Some(site) = Site::new(Program::Inbox, 2).await else { return };
-    let mut replica = site.spawn();
+    let replica = site.spawn();
     site.pay(0..2);
     site.until_committed();
     let standby = site.server.standby();
@@ -57,13 +57,17 @@ async fn handler_that_runs_during_a_switchover_is_not_cancelled() {
     site.pay(2..3);
     until("the handler's statement", || site.server.count("pg_locks WHERE NOT granted") == 1);
 
-    // The handler's connection stays open, and the store's own lead to the new server.
+    // Only the handler's connection stays open. Any other, even one that is busy or still opening, could keep the store
+    // on the old server, which still works.
     site.address.set_upstream(format!("127.0.0.1:{}", standby.cluster.port()));
-    site.server.query(
-        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
-        WHERE backend_type = 'client backend' AND state = 'idle'",
-    );
-    replica.until("drains and rereads");
+    until("the drain", || {
+        site.server.query(
+            "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
+            WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
+                AND pid NOT IN (SELECT pid FROM pg_locks WHERE relation = 'ledger'::regclass)",
+        );
+        replica.has_logged("drains and rereads")
+    });
     blocker.close().await.unwrap();
     site.assert_booked(0..3);
     until("the reread payment", || standby.count("ledger") == 3);

@@ -179,6 +179,10 @@ impl Replica {
         Self(Worker::spawn(command.env("EINMAL_ACCEPT", &setup.accept)))
     }
 
+    pub(super) fn has_logged(&self, text: &str) -> bool {
+        self.0.has_logged(text)
+    }
+
     /// Waits until the log has `text`, and fails if the consumer stops instead.
     pub(super) fn until(&mut self, text: &str) {
         self.until_count(text, 1);
