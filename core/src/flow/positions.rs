@@ -6,7 +6,7 @@
 //! Invariant: A position that was observed before a failover is not saved on the new server.
 //! Tested by `position_of_the_old_server_is_not_saved_on_the_new_one`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -78,6 +78,8 @@ impl StoredPositions {
 pub(crate) struct Positions {
     state: Mutex<State>,
     has_unsaved: Notify,
+    /// A partition's first save can't wait, because the commits before it don't tell the next owner where to reread.
+    has_new_partition: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -85,6 +87,8 @@ struct State {
     /// The only server on which positions may be saved and read, if there is one.
     server: Option<ServerId>,
     unsaved: BTreeMap<positions::Key, LogPosition>,
+    /// The logs and partitions for which a position has been observed on this server.
+    observed: BTreeSet<(String, i32)>,
     /// The positions that survive a crash of the store. It is `None` unless the adapter names them in its commits.
     saved: Option<Arc<StoredPositions>>,
     /// The positions that a store with late syncs has on its disk at this time.
@@ -106,6 +110,7 @@ impl Positions {
         let mut state = self.state();
         state.server = server;
         state.unsaved.clear();
+        state.observed.clear();
         state.saved = is_reliable.then(Arc::default);
         state.syncing = None;
     }
@@ -114,6 +119,11 @@ impl Positions {
         let mut state = self.state();
         let read = ReadLog { id: position.log.clone(), subjects: position.subjects.clone() };
         state.read.insert(position.source.clone(), read);
+        for partition in position.offsets.keys() {
+            if state.server.is_some() && state.observed.insert((position.log.clone(), *partition)) {
+                self.has_new_partition.notify_one();
+            }
+        }
         let unsaved = state.unsaved.entry(position.key()).or_insert_with(|| position.clone());
         unsaved.offsets.extend(position.offsets);
         self.has_unsaved.notify_one();
@@ -185,7 +195,7 @@ impl Positions {
             if self.save(flow).await.is_err_and(|error| error.is_retryable()) {
                 self.has_unsaved.notify_one();
             }
-            flow.clock.sleep(interval).await;
+            timeout(&*flow.clock, interval, self.has_new_partition.notified()).await;
         }
     }
 

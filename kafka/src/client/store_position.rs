@@ -134,7 +134,10 @@ impl ConsumerState {
         // The messages after an old position are as old, unless the save of a later one is known to be lost.
         let position =
             position.filter(|position| is_behind || position.age < self.deployment.max_reread_age());
-        let in_doubt = owned.history.first_in_doubt(position.map(|position| position.offset));
+        // A standby can lack even the partition's first save, and a revocation has ended the history of its commits.
+        let is_missing = has_seen_failover && old_server.is_some() && stored.get(log, *partition).is_none();
+        let lost = start.named.filter(|_| is_missing).map(|named| named.position.offset);
+        let in_doubt = owned.history.first_in_doubt(position.map(|position| position.offset).or(lost));
         let next = owned.first_unsettled().max(start.committed);
         // An earlier reread may not have finished.
         let unsettled = owned.first_unsettled().filter(|_| owned.history.doubted_since.is_some());

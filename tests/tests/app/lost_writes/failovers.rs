@@ -7,7 +7,9 @@ use std::time::Duration;
 use einmal_services::short_or_long;
 use einmal_test_support::example::until;
 use einmal_tests::kafka::Topic;
+use einmal_tests::kafka_proxy::KafkaProxy;
 use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::types::RDKafkaApiKey as Api;
 use sqlx::{Connection, PgConnection};
 
 use super::program::{Kind, Program, Replica, runs};
@@ -60,6 +62,87 @@ async fn three_replicas_survive_failovers_to_a_lagging_standby() {
     site.assert_booked(0..sent);
     assert!(runs(&logs).len() >= usize::try_from(sent + lost).unwrap(), "the failovers have lost nothing");
     assert!(!logs.contains("seems to have been rewound"));
+}
+
+/// Puts a proxy between the replicas and their broker.
+async fn proxy_broker(site: &mut Site) -> KafkaProxy {
+    let broker = KafkaProxy::start(&site.topic).await.unwrap();
+    broker.member(&site.topic).get("bootstrap.servers").unwrap().clone_into(&mut site.setup.brokers);
+    broker
+}
+
+/// Fails over while the broker does not respond, after the replicas have lost their partitions.
+fn fail_over_without_partitions(
+    site: &mut Site,
+    broker: &KafkaProxy,
+    replicas: &mut [Replica],
+    standby: Server,
+) {
+    broker.delay(&[Api::Fetch, Api::Heartbeat, Api::Metadata, Api::OffsetCommit, Api::OffsetFetch]);
+    for replica in &mut *replicas {
+        replica.until("lost=true");
+    }
+    site.fail_over(standby);
+    broker.resume();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_survives_a_failover_while_the_broker_stalls() {
+    const BACKLOG: i32 = 10_000;
+    let Some(mut site) = Site::new(Program::Inbox, 6).await else { return };
+    let broker = proxy_broker(&mut site).await;
+    let mut replicas = [(); 3].map(|()| site.spawn());
+    replicas.iter_mut().for_each(|replica| replica.until("partitions are assigned partitions=[("));
+    let standby = site.server.standby();
+    let payment =
+        |number| event(if number % 10 == 0 { Kind::Flaky } else { Kind::Booking }, number % 997, number);
+    send(&site.topic, &Vec::from_iter((0..BACKLOG).map(payment)));
+    until("commits that the standby lacks", || site.topic.committed().unwrap().iter().sum::<usize>() >= 1000);
+
+    fail_over_without_partitions(&mut site, &broker, &mut replicas, standby);
+    site.assert_booked(0..BACKLOG);
+    for replica in replicas {
+        replica.stop();
+    }
+    site.assert_booked(0..BACKLOG);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reassigned_partition_is_reread_although_the_standby_lacks_its_first_position() {
+    let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
+    let broker = proxy_broker(&mut site).await;
+    broker.delay(&[Api::JoinGroup]);
+    let mut replicas = [site.spawn()];
+    replicas[0].until("the service has started");
+    let standby = site.server.standby();
+    broker.resume();
+    site.until_first_save();
+    // The lock holds up the later saves.
+    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
+    sqlx::raw_sql("BEGIN; LOCK TABLE einmal.queue_dead IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    let mut paid = 0;
+    until("a commit that names the first position", || {
+        site.pay(paid..paid + 1);
+        paid += 1;
+        site.until_committed();
+        site.is_named(0)
+    });
+
+    fail_over_without_partitions(&mut site, &broker, &mut replicas, standby);
+    site.assert_booked(0..paid);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_position_of_a_partition_is_saved_without_waiting_for_the_interval() {
+    let Some(site) = Site::new(Program::EndlessIntervals, 2).await else { return };
+    // With a tool's offsets, a partition has no position until its first commit.
+    site.set_offset(0, 0, "");
+    site.set_offset(1, 0, "");
+    let _replica = site.spawn();
+    site.pay(1..2);
+    site.until_first_save();
+    site.pay(0..1);
+    site.until_named(1);
 }
 
 /// Each auction gets the bid `amount + account`.

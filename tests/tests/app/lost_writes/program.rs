@@ -3,12 +3,15 @@
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
+use einmal::{Clock, SystemClock, Timestamp};
 use einmal_app::{
     Consumer, Context, Failure, Job, Jobs, Json, Kafka, Prepared, Sender, Service, SledTx, State, Steps,
     handler, store,
 };
 use einmal_test_support::example::Worker;
+use futures_util::future::BoxFuture;
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use sqlx::{PgPool, PgTransaction};
@@ -19,6 +22,8 @@ const STOPS: &str = "the consumer stops";
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Program {
     Inbox,
+    /// An inbox on an [`EndlessIntervals`] clock.
+    EndlessIntervals,
     /// An inbox that sends a mail before each transaction.
     Mailer,
     /// An inbox, and a consumer of this topic whose jobs close the auctions.
@@ -62,6 +67,25 @@ pub(super) struct Event {
     pub(super) account: i32,
     pub(super) amount: i32,
     pub(super) kind: Kind,
+}
+
+/// A clock on which the interval between two saves of a position never ends.
+#[derive(Debug)]
+struct EndlessIntervals;
+
+impl Clock for EndlessIntervals {
+    fn wall(&self) -> Timestamp {
+        SystemClock.wall()
+    }
+
+    fn monotonic(&self) -> Duration {
+        SystemClock.monotonic()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let is_interval = duration >= Duration::from_secs(10);
+        SystemClock.sleep(if is_interval { Duration::from_hours(24) } else { duration })
+    }
 }
 
 type Tx = PgTransaction<'static>;
@@ -147,6 +171,9 @@ async fn run(setup: Setup) -> anyhow::Result<()> {
     let service = Service::builder(inbox.clone());
     let service = match &setup.program {
         Program::Mailer => service.consume(payments, handler(record_mailed).prepare(mail)),
+        Program::EndlessIntervals => {
+            service.clock(Arc::new(EndlessIntervals)).consume(payments, handler(record))
+        }
         Program::WithoutTx => service.consume(payments, handler(print)),
         Program::Auctions { closings } => {
             let jobs = Jobs::builder(inbox, "closings").build()?;

@@ -113,16 +113,23 @@ impl Site {
         until("the commits", || self.topic.committed().unwrap() == ends);
     }
 
-    /// Waits until the commit of the first partition names the position `offset`.
-    pub(super) fn until_named(&self, offset: i64) {
-        let client = self.group_client();
+    pub(super) fn until_first_save(&self) {
+        until("the first save", || {
+            self.server.count("einmal.queue_dead WHERE queue = 'einmal:positions'") > 0
+        });
+    }
+
+    /// Returns whether the commit of the first partition names the position `offset`.
+    pub(super) fn is_named(&self, offset: i64) -> bool {
         let mut partitions = TopicPartitionList::new();
         partitions.add_partition(&self.topic.name, 0);
-        until("a commit that names the position", || {
-            let committed = client.committed_offsets(partitions.clone(), TIMEOUT);
-            let metadata = committed.map(|all| all.elements()[0].metadata().to_owned()).unwrap_or_default();
-            [':', '@'].iter().any(|end| metadata.contains(&format!(".{offset}{end}")))
-        });
+        let committed = self.group_client().committed_offsets(partitions, TIMEOUT);
+        let metadata = committed.map(|all| all.elements()[0].metadata().to_owned()).unwrap_or_default();
+        [':', '@'].iter().any(|end| metadata.contains(&format!(".{offset}{end}")))
+    }
+
+    pub(super) fn until_named(&self, offset: i64) {
+        until("a commit that names the position", || self.is_named(offset));
     }
 
     fn group_client(&self) -> BaseConsumer {
