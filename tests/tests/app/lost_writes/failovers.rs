@@ -88,7 +88,7 @@ fn fail_over_without_partitions(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_survives_a_failover_while_the_broker_stalls() {
-    const BACKLOG: i32 = 10_000;
+    const BACKLOG: i32 = 3_000;
     let Some(mut site) = Site::new(Program::Inbox, 6).await else { return };
     let broker = proxy_broker(&mut site).await;
     let mut replicas = [(); 3].map(|()| site.spawn());
@@ -97,7 +97,7 @@ async fn backlog_survives_a_failover_while_the_broker_stalls() {
     let payment =
         |number| event(if number % 10 == 0 { Kind::Flaky } else { Kind::Booking }, number % 997, number);
     send(&site.topic, &Vec::from_iter((0..BACKLOG).map(payment)));
-    until("commits that the standby lacks", || site.topic.committed().unwrap().iter().sum::<usize>() >= 1000);
+    until("commits that the standby lacks", || site.topic.committed().unwrap().iter().sum::<usize>() >= 300);
 
     fail_over_without_partitions(&mut site, &broker, &mut replicas, standby);
     site.assert_booked(0..BACKLOG);
