@@ -48,7 +48,7 @@ use crate::error::{StoreError, StoreErrorKind};
 use crate::message::delivery::Position;
 use crate::message::id::{DedupKey, InvalidId, MessageId, Scope};
 use crate::message::origin::Origin;
-use crate::outbox::{Bound, FillLevel, Message, OutboxMonitor, SentJob, is_suppressed};
+use crate::outbox::{Bound, FillLevel, Message, OutboxMonitor, SentJob, is_suppressed, lost_jobs};
 use crate::process_state::TrackedStore;
 use crate::process_state::origins::{Arrival, Tracker};
 use crate::queue_format::{accept_divided, entry_id, sent_entry_id, split};
@@ -323,8 +323,11 @@ impl Jobs {
         let fingerprint = job.fingerprint();
         self.observe_origin(&job);
         let queue = &self.shared.queue;
-        let entry =
-            job::entry(queue, entry_id(&key), &job.compared_by(fingerprint).content(queue, &key), delay)?;
+        let mut content = job.compared_by(fingerprint).content(queue, &key);
+        if lost_jobs::is_task_marking_jobs() {
+            lost_jobs::mark_job(&mut content, delay);
+        }
+        let entry = job::entry(queue, entry_id(&key), &content, delay)?;
         Ok(AcceptRequest { key, fingerprint, failed_in: None, entry })
     }
 }

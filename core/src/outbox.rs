@@ -19,6 +19,7 @@
 mod awaiting_jobs;
 mod fill_level;
 mod id_seeds;
+pub(crate) mod lost_jobs;
 mod message;
 mod monitor;
 mod producer;

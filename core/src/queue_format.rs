@@ -17,6 +17,7 @@ use crate::dead_letter::{DeadLetter, FailedAttempt};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
+use crate::message::marks::restore_settled_mark;
 use crate::message::stand_in;
 use crate::outbox::Content;
 use crate::store::queue::{EntryId, QueueName};
@@ -82,7 +83,7 @@ impl DecodedEntry {
             let stored = StoredDeadLetter::read(content)?;
             return Some(Self {
                 key_and_fingerprint: Some((stored.key()?, None)),
-                delivery: stored.delivery,
+                delivery: restore_settled_mark(stored.delivery),
                 metadata: Some(stored.metadata),
                 failed_attempts: stored.failed_attempts,
                 is_unrecorded: stored.is_unrecorded,
@@ -117,7 +118,7 @@ impl DecodedEntry {
             key_and_fingerprint.as_ref().is_some_and(|(key, _)| stand_in::is_stand_in(key.id().as_str()));
         let delivery = if has_stand_in_id { stand_in::restore(delivery) } else { delivery };
         Some(Self {
-            delivery,
+            delivery: restore_settled_mark(delivery),
             key_and_fingerprint,
             metadata: None,
             failed_attempts: Vec::new(),

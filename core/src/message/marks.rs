@@ -2,8 +2,8 @@
 
 use super::delivery::Delivery;
 
-/// Carries that mark while a message waits in the store.
-const SETTLED_HEADER: &str = "einmal-settled-before";
+/// Carries that mark while a message or a job waits in the store.
+pub(crate) const SETTLED_HEADER: &str = "einmal-settled-before";
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Marks {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde_json::error::Category;
 
+use super::lost_jobs::mark_job;
 use super::{Message, OutboxMonitor, is_suppressed, reused_ids};
 use crate::claim::{Claim, Fence};
 use crate::error::StoreError;
@@ -94,6 +95,8 @@ struct Draft {
     is_closed: bool,
     /// Whether the entries are dropped, because they were sent before a rebuild.
     is_suppressed: bool,
+    /// Whether the run's message was settled before a failover.
+    was_settled: bool,
 }
 
 impl Draft {
@@ -150,6 +153,13 @@ impl Sender {
         self
     }
 
+    pub(crate) fn marking_jobs_if(self, was_settled: bool) -> Self {
+        if was_settled {
+            self.draft().was_settled = true;
+        }
+        self
+    }
+
     /// [Closes](Self::close) the sender, and returns its entries if there are any.
     pub(crate) fn take_entries(&self) -> Option<Arc<[Entry]>> {
         Some(self.close()).filter(|entries| !entries.is_empty()).map(Into::into)
@@ -179,6 +189,9 @@ impl Sender {
         })?;
         self.add_trace(outbox, &mut message);
         message.resolve_ordering_key();
+        if message.job.is_some() && self.draft().was_settled {
+            mark_job(&mut message.content, message.delay);
+        }
         let Message { ref name, delay, ref content, job, .. } = message;
         content.check().map_err(SendError::Invalid)?;
         if delay > MAX_DELAY {
@@ -256,6 +269,7 @@ impl Sender {
             steps: draft.steps.take(),
             is_closed: draft.is_closed,
             is_suppressed: draft.is_suppressed,
+            was_settled: draft.was_settled,
             ..Draft::default()
         };
     }

@@ -14,7 +14,6 @@ use crate::flow::outcome::retries::placeholder;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::Identity;
-use crate::message::marks::restore_settled_mark;
 use crate::message::stand_in::is_stand_in;
 use crate::process_state::server::ServerId;
 use crate::queue_format::DecodedEntry;
@@ -124,7 +123,7 @@ impl QueueSource<'_> {
             return None;
         }
         let identity = Identity { key, fingerprint, content: None };
-        let message = Message::from_queue((self.prepare)(restore_settled_mark(delivery)), identity, entry);
+        let message = Message::from_queue((self.prepare)(delivery), identity, entry);
         let assignment = Assignment { closing: run.closing.clone(), ..Assignment::default() };
         Some(ErasedIncoming { message, assignment, ack: Box::new(ack) })
     }
