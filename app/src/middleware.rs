@@ -297,10 +297,6 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
         self.0.inner.uses_transactions()
     }
 
-    fn uses_only_transactions(&self) -> bool {
-        self.0.inner.uses_only_transactions()
-    }
-
     fn commits_on_server(&self) -> bool {
         self.0.inner.commits_on_server()
     }

@@ -466,10 +466,6 @@ impl Run for RouterRun {
         self.handlers().any(|handler| handler.uses_transactions())
     }
 
-    fn uses_only_transactions(&self) -> bool {
-        self.uses_transactions() && self.handlers().all(|handler| handler.uses_only_transactions())
-    }
-
     fn commits_on_server(&self) -> bool {
         !self.0.routes.is_empty() && self.0.routes.iter().all(|route| route.commits_on_server())
     }

@@ -12,7 +12,7 @@
 //!
 //! The `handle` function drives one `message` through steps 2 and 3, and ends with a `disposition`. All steps call the
 //! store through `store_client`. `modes` implements `Observe` and `Off`, and `reports` has the spans and health issues.
-//! For the consumer of a log, `positions` saves how far it has come, and `failover` holds it back on a new server.
+//! For the consumer of a log, `positions` saves how far it has come, and `rewind_state` holds it back on a new server.
 //!
 //! In this module, "settle" means letting the adapter ack a message or commit its offset, and "write" means a call to
 //! the store. A "key" is the scoped ID of a message, and not its ordering key.
@@ -21,13 +21,13 @@ pub(crate) mod admission;
 pub(crate) mod claim;
 pub(crate) mod disposition;
 pub(crate) mod execution;
-mod failover;
 mod handle;
 mod message;
 mod modes;
 pub(crate) mod outcome;
 pub(crate) mod positions;
 pub(crate) mod reports;
+pub(crate) mod rewind_state;
 mod store_client;
 pub(crate) mod write;
 
@@ -40,9 +40,9 @@ use self::execution::batch::outage::TotalOutage;
 use self::execution::batch::searches::Searches;
 use self::execution::rebuild;
 use self::execution::replay::ReplayGuard;
-use self::failover::FailoverGuard;
 use self::outcome::retries;
 use self::positions::Positions;
+use self::rewind_state::RewindCell;
 use crate::clock::Clock;
 use crate::handler::Recover;
 use crate::message::identify::Identifier;
@@ -101,7 +101,7 @@ pub(crate) struct Flow {
     pub(crate) rebuilding: Option<Arc<rebuild::Rebuilding>>,
     pub(crate) positions: Positions,
     pub(crate) replay: ReplayGuard,
-    pub(crate) failover: FailoverGuard,
+    pub(crate) rewind: RewindCell,
     pub(crate) recover: Option<Recover>,
 
     // The store, and what is written to it.

@@ -163,7 +163,6 @@ pub mod __private {
     pub use crate::flow::UnusableMessages;
     pub use crate::flow::claim::stored_content::StoredJob;
     pub use crate::flow::execution::rebuild::{Log, LogBounds, LogProgress};
-    pub use crate::flow::positions::{SavedPosition, StoredPositions};
     pub use crate::flow::reports::ended_tx::{ENDED_TX, NO_SESSION_STATE};
     pub use crate::handler::shared_tx::REFUSED_COMMIT;
     pub use crate::handler::{Effect, UNSERIALIZABLE_RESULT, adapt, is_in_transactional_step, step_row};
@@ -228,12 +227,15 @@ pub mod __private {
     pub use crate::operator::replace::Replacement;
     pub use crate::operator::scope_names::find_scope;
     pub use crate::operator::steps::{decide_with_rerun, supports_reruns, with_warnings};
+    pub use crate::operator::stopped::{StoppedConsumer, stopped_consumers};
     pub use crate::operator::waiting_ids::{refusal_to_forget, retention_of_force};
     pub use crate::process_state::closing::StoreUsers;
     pub use crate::process_state::endpoints::{Endpoint, EndpointReport};
     pub use crate::process_state::hazards::{check_confirmed, confirm};
     pub use crate::process_state::restores::report_database_identity;
-    pub use crate::process_state::server::{ServerId, may_call_server, report_server};
+    pub use crate::process_state::server::{
+        ServerId, may_call_server, on_server, report_server, reported_server, required_server,
+    };
     pub use crate::settings::{
         ask_for_order, clock_of, discard_dead_letters, for_harness, ignore_ordering_key,
         warn_if_offsets_are_needed,
@@ -242,6 +244,7 @@ pub mod __private {
     pub use crate::store::embedded::config::{WritePoint, with_test_format};
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::offline::rewrite_store;
+    pub use crate::store::memory::snapshot::{skip_numbers, snapshot};
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{Overrides, build_worker, log_settings, orders_by_field, orders_by_key};
@@ -252,6 +255,7 @@ pub mod __private {
     pub use crate::worker::input::backups::{BackupId, Backups};
     pub use crate::worker::reader_lease::{Reader, ReaderLease};
     pub use crate::worker::reports::summary::DuplicateCounter;
+    pub use crate::worker::rewind::{CheckProgress, CommitRecord, GroupOffset, Rewind, TrackedPartition};
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
 
     pub mod address {

@@ -447,7 +447,7 @@ impl Settings {
             rebuilding: self.rebuilding,
             positions: Default::default(),
             replay: Default::default(),
-            failover: Default::default(),
+            rewind: Default::default(),
             clock: self.clock,
             policy: self.policy,
             mode: self.mode,

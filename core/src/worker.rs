@@ -25,6 +25,7 @@ pub mod pull;
 pub(crate) mod quota;
 pub(crate) mod reader_lease;
 pub(crate) mod reports;
+pub(crate) mod rewind;
 pub(crate) mod stored;
 mod wait;
 
@@ -53,6 +54,7 @@ use crate::handler::Run;
 use crate::health::{HealthGauges, IssueKind};
 use crate::idempotent::Idempotent;
 use crate::mode::Mode;
+use crate::operator::stopped::report_stopped;
 use crate::outbox::{Bound, FillLevel};
 use crate::policy::Policy;
 use crate::process_state::TrackedStore;
@@ -169,6 +171,7 @@ struct Shared {
     /// Limits the warning about batches that can't fill.
     small_batch_warning: Once,
     start_check: StartCheck,
+    partitions: rewind::Partitions,
     /// The total number of slots.
     handlers: usize,
     counters: Arc<Counters>,
@@ -275,6 +278,7 @@ impl Worker {
         within("drain", &config.drain, Duration::ZERO..=Duration::from_secs(3600))?;
         within("stalled_after", &config.stalled_after, Duration::from_secs(1)..=Duration::MAX)?;
         flow.origins.register(&flow.identifier.scope);
+        flow.client.store.local().remove_stopped_consumers(&flow.identifier.scope);
         let health = HealthCell::default();
         health.include(flow.client.store.health());
         let has_distinct_keys = flow.retries.keeps_key_order && handler.may_succeed_after_failure();
@@ -294,6 +298,7 @@ impl Worker {
             batch,
             small_batch_warning: Once::new(),
             start_check: StartCheck::default(),
+            partitions: rewind::Partitions::default(),
             order_rule: order_rule.clone(),
             blocked_partitions: (order_rule.is_partition_by_default() && batch.is_none())
                 .then(BlockedPartitions::default),
@@ -460,6 +465,7 @@ impl Worker {
             () = Box::pin(handover::maintain(shared)) => None,
             never = Box::pin(handover::settle_after_syncs(shared)) => match never {},
             never = Box::pin(shared.flow.positions.save_periodically(&shared.flow)) => match never {},
+            never = Box::pin(rewind::rounds::run(shared)) => match never {},
         };
         if timeout(&*shared.flow.clock, RELEASE_TIMEOUT, tasks.shutdown()).await.is_none() {
             tracing::error!("a handler blocks its thread and can't be stopped");
@@ -517,12 +523,14 @@ impl Worker {
             self.shared.health.fatal("a task of the worker panicked");
             return Err(WorkerError::Panicked(error));
         }
-        match self.shared.fatal.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            Some(unsettled) => Err(WorkerError::Fatal(unsettled)),
-            None => {
-                self.shared.hazard.get().cloned().map(WorkerError::Hazard).map_or(Ok(self.summary()), Err)
-            }
+        if let Some(unsettled) = self.shared.fatal.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            return Err(WorkerError::Fatal(unsettled));
         }
+        if let Some(reason) = self.shared.hazard.get() {
+            report_stopped(&self.shared.flow, reason);
+            return Err(WorkerError::Hazard(reason.clone()));
+        }
+        Ok(self.summary())
     }
 }
 

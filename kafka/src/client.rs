@@ -21,8 +21,7 @@
 //! | `lost_offsets` | warns of a group that has lost all its offsets for a topic |
 //! | `log_check` | reports log lines of librdkafka that are missing or not recognized |
 //! | `start_offset` | validates the committed offset of a newly assigned partition |
-//! | `store_position`, `named_position` | notice a store that is behind the group's offsets |
-//! | `failover` | rereads what a failover of the store may have lost |
+//! | `store_position` | rewinds the partitions whose writes the store has lost, as the worker directs |
 //! | `resets`, `corrupt_batch` | explain offset resets and checksum errors |
 //! | `rotation` | replaces the consumer when its password changes |
 //! | `producer` | publishes dead letters and relayed messages |
@@ -41,7 +40,6 @@ pub(crate) mod commit;
 pub(crate) mod consumer;
 pub(crate) mod context;
 pub(crate) mod corrupt_batch;
-pub(crate) mod failover;
 pub(crate) mod fatal;
 pub(crate) mod follow;
 pub(crate) mod health;
@@ -51,7 +49,6 @@ pub(crate) mod lost_offsets;
 pub(crate) mod membership;
 pub(crate) mod metadata;
 pub(crate) mod monitor;
-pub(crate) mod named_position;
 pub(crate) mod offset_checks;
 pub(crate) mod poll;
 pub(crate) mod probe;

@@ -10,14 +10,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use einmal::__private::quota::Amount;
-use einmal::__private::{LogSource, StoredPositions};
+use einmal::__private::{CommitRecord, LogSource};
 use einmal::worker::{Ack, Assignment, Incoming, Refetch, Source};
 use einmal::{Delivery, Position, Settled};
 use rdkafka::error::RDKafkaErrorCode;
 use tokio::sync::{Notify, oneshot};
 
 use crate::client::probe;
-use crate::client::store_position::Start;
 use crate::offsets::NextOffset;
 
 /// Identifies a partition. As in Kafka's own clients, variables of this type are named `tp`.
@@ -68,15 +67,15 @@ pub(crate) enum Command {
         tp: Arc<TopicPartition>,
         epoch: Epoch,
         next: NextOffset,
-        metadata: Option<String>,
+        record: Option<CommitRecord>,
         error: Option<RDKafkaErrorCode>,
     },
     /// The metadata thread's response: whether the broker responded, and which missing topics exist now.
     Metadata { is_reachable: bool, found_topics: Vec<String> },
     /// A partition's committed offset with its metadata if it has one, or an error if the lookup failed.
     LookedUp { tp: Arc<TopicPartition>, epoch: Epoch, result: Result<Option<(i64, String)>, ()> },
-    /// The positions that the store has, for the check of these partitions.
-    Compared(Vec<Start>, Arc<StoredPositions>),
+    /// The first offset of a partition's log, or `None` if the lookup failed.
+    LogStart { tp: Arc<TopicPartition>, epoch: Epoch, offset: Option<i64> },
     /// Where the group would start, or `None` if the broker has not responded.
     Surveyed(Option<Vec<LogSource>>),
     /// The ID of the cluster.

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use einmal::__private::Deployment;
-use einmal::__private::{Followed, batch_needs, fit_to_batches};
+use einmal::__private::{Deployment, Followed, Rewind, batch_needs, fit_to_batches};
 use einmal::worker::{
     Adapter, Chosen, HealthCell, Summary, Worker, WorkerBuilder, WorkerConfig, WorkerError,
 };
@@ -11,7 +10,7 @@ use einmal::{InvalidSetting, Settings};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::consumer::KafkaConsumer;
+use crate::client::consumer::{KafkaConsumer, WorkerLink};
 use crate::client::follow::KafkaSampler;
 use crate::client::health::await_broker;
 use crate::client::progress::KafkaLog;
@@ -70,9 +69,9 @@ pub enum KafkaWorkerError {
 /// partition, the worker logs one warning. A partition without an offset waits at most five seconds for this check.
 ///
 /// # Lost writes
-/// The metadata also names the last position that the store has saved. The worker stops if a partition is assigned
-/// while the store is behind that position, as after a restore. If all handlers write in the transactions of a
-/// PostgreSQL store, a running worker rereads what a failover may have lost.
+/// The metadata also says where the partition may be reread from. If a handler takes a transaction on PostgreSQL, the
+/// worker rereads what a failover may have lost. Any other worker reports a store that lacks its last saved position.
+/// Both stop if the store has lost more than ten to twenty minutes of work, or is an embedded one.
 ///
 /// # Lag
 /// A second client reads the end offsets every 5 s, which needs one more connection to each leader. With
@@ -113,9 +112,7 @@ pub enum KafkaWorkerError {
 pub struct KafkaWorker {
     config: KafkaConfig,
     worker: Arc<Worker>,
-    expectations: Expectations,
-    worker_config: WorkerConfig,
-    deployment: Arc<Deployment>,
+    link: WorkerLink,
 }
 
 impl KafkaWorker {
@@ -152,16 +149,15 @@ impl KafkaWorker {
             return Ok(result?);
         }
         let health = self.worker.health().clone();
-        let worker_settings = (self.expectations.clone(), self.worker_config, Arc::clone(&self.deployment));
+        let link = self.link.clone();
         if let Some(password) = self.config.password.clone() {
             let config = self.config.clone();
             let worker = Arc::clone(&self.worker);
-            let (source, member) = PasswordRotation { config, password, worker, worker_settings }.start();
+            let (source, member) = PasswordRotation { config, password, worker, link }.start();
             return self.worker.run_member(source, member, shutdown).await;
         }
-        let (source, consumer) =
-            KafkaConsumer::start_for_worker(&self.config, health.clone(), Some(worker_settings))
-                .inspect_err(|error| health.fatal(error.to_string()))?;
+        let (source, consumer) = KafkaConsumer::start_for_worker(&self.config, health.clone(), Some(link))
+            .inspect_err(|error| health.fatal(error.to_string()))?;
         self.worker.run_member(source, consumer, shutdown).await
     }
 
@@ -247,7 +243,9 @@ impl Adapter for KafkaConfig {
         await_broker(worker.health());
         let expectations = Expectations { outcome_retention: policy.rules().retention, dead_letters };
         // This can't wait for the start, because a job worker that follows this one may start first.
-        let deployment = Arc::new(Deployment::for_log(&worker));
-        Ok(KafkaWorker { config: self, worker, expectations, worker_config, deployment })
+        let rewind = Rewind::new(&worker);
+        let deployment = Arc::new(Deployment::new(&worker));
+        let link = WorkerLink { expectations, config: worker_config, deployment, rewind };
+        Ok(KafkaWorker { config: self, worker, link })
     }
 }

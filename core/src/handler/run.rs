@@ -108,12 +108,6 @@ pub trait Run: Send + Sync + 'static {
         false
     }
 
-    /// Returns whether the handler, and each of its routes, writes in the store's transactions.
-    #[doc(hidden)]
-    fn uses_only_transactions(&self) -> bool {
-        self.uses_transactions()
-    }
-
     /// Checks that the handler can run with its store under this policy.
     #[doc(hidden)]
     fn check(&self, _: &Policy) -> Result<(), InvalidSetting> {

@@ -59,6 +59,7 @@ kinds! {
         Redrive = "redrive",
         Rebuild = "rebuild",
         Rewind = "rewind",
+        LostWrites = "lost writes",
         UnattendedMessages = "unattended messages",
         AttemptsExhausted = "attempts exhausted",
         StepDurability = "step durability",

@@ -73,10 +73,10 @@ async fn compare(store: &TimedStore, current: &Identity, is_repaired: bool) -> R
              failed over to a replica that was behind, it lacks the writes of messages that were already acknowledged",
             changed.join(" and ")
         );
-        let fix = "a Kafka inbox then rereads those messages or stops; with any other consumer, replay them as \
-                   docs/operations/restoring.md describes";
+        let fix = "replay those messages as docs/operations/restoring.md describes, except for a Kafka inbox, which \
+                   checks each of its partitions and logs the result";
         if is_repaired {
-            tracing::info!("{found}. This service reads those messages again");
+            tracing::info!("{found}. Each consumer checks its partitions, and logs the result");
         } else {
             log_finding!(Finding::warning("restore", found, fix));
         }

@@ -61,13 +61,6 @@ impl LogPosition {
             .map(|(partition, offset)| Position::in_log(self.source.as_str(), *partition, *offset))
     }
 
-    /// Returns whether an offset is lower than in an `earlier` read, which only a loss of writes can cause.
-    pub(crate) fn is_behind(&self, earlier: &Self) -> bool {
-        let is_lower =
-            |(partition, offset): (&i32, &i64)| self.offsets.get(partition).is_some_and(|own| own < offset);
-        self.generation == earlier.generation && earlier.offsets.iter().any(is_lower)
-    }
-
     fn merge(&mut self, newer: Self) {
         if newer.generation > self.generation {
             *self = newer;
@@ -107,9 +100,12 @@ pub(crate) async fn read(store: &TimedStore) -> Result<Vec<LogPosition>, StoreEr
     Ok(read_merged(store).await?.into_values().map(|merged| merged.position).collect())
 }
 
-/// Stores those offsets of `observed` that are beyond the stored ones.
-pub(crate) async fn advance(store: &TimedStore, observed: &[LogPosition]) -> Result<(), StoreError> {
-    let stored = read_merged(store).await?;
+/// Stores those offsets of `observed` that are beyond the `stored` ones.
+pub(crate) async fn advance(
+    store: &TimedStore,
+    stored: &BTreeMap<Key, Merged>,
+    observed: &[LogPosition],
+) -> Result<(), StoreError> {
     let mut has_new_log = false;
     for position in observed {
         let Some(Merged { position: known, numbers, .. }) = stored.get(&position.key()) else {

@@ -1,7 +1,6 @@
 //! The checks of a deployment, whose hazards ARCHITECTURE.md lists. This file has [`Deployment`], the handle through
 //! which an adapter reports what it sees at its broker, and learns whether its consumer may read.
 
-mod data_loss;
 mod first_messages;
 pub(crate) mod gaps;
 mod id_rule;

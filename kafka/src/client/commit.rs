@@ -1,4 +1,4 @@
-//! The commit thread, which commits offsets, and looks up committed offsets and the cluster's ID.
+//! The commit thread, which commits offsets, and looks up committed offsets, the starts of logs and the cluster's ID.
 //!
 //! Commits are synchronous, because the client does not report the result of an asynchronous commit (rdkafka
 //! calls `commit_callback` only for automatic commits: fede1024/rust-rdkafka#856). A synchronous commit can block for
@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::Duration;
 
+use einmal::__private::CommitRecord;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::topic_partition_list::TopicPartitionListElem;
@@ -18,6 +19,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::context::{GroupContext, code};
+use crate::client::probe::offset_in;
 use crate::client::survey::{self, SurveyRequest};
 use crate::offsets::NextOffset;
 use crate::source::{Command, Epoch, TopicPartition};
@@ -28,6 +30,7 @@ pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum CommitJob {
     Commit(Vec<OffsetCommit>),
     LookUp(Vec<(Arc<TopicPartition>, Epoch)>),
+    LookUpLogStart(Vec<(Arc<TopicPartition>, Epoch)>),
     Survey(SurveyRequest),
 }
 
@@ -37,7 +40,8 @@ pub(crate) struct OffsetCommit {
     pub(crate) tp: Arc<TopicPartition>,
     pub(crate) epoch: Epoch,
     pub(crate) next: NextOffset,
-    /// The commit metadata, which names the ID of the offset's topic, and the position that the store has saved.
+    pub(crate) record: Option<CommitRecord>,
+    /// The commit metadata, which has the ID of the offset's topic, and `record`.
     pub(crate) metadata: Option<String>,
     /// Cancelled when this assignment of the partition has ended. The offset must not be committed after that.
     pub(crate) ended: CancellationToken,
@@ -54,18 +58,21 @@ pub(crate) fn run(
         // Batch all queued jobs. Of two commits for one partition, only the later one is sent.
         let mut latest_commits = BTreeMap::new();
         let mut lookups = Vec::new();
+        let mut log_starts = Vec::new();
         for job in std::iter::once(first).chain(jobs.try_iter()) {
             match job {
                 CommitJob::Commit(due) => {
                     latest_commits.extend(due.into_iter().map(|entry| (entry.tp.clone(), entry)))
                 }
                 CommitJob::LookUp(partitions) => lookups.extend(partitions),
+                CommitJob::LookUpLogStart(partitions) => log_starts.extend(partitions),
                 CommitJob::Survey(request) => {
                     _ = results.send(Command::Surveyed(survey::run(consumer, &request)))
                 }
             }
         }
         commit(consumer, latest_commits.into_values().collect(), results);
+        look_up_log_starts(consumer, log_starts, results);
         if lookups.is_empty() {
             continue;
         }
@@ -97,6 +104,28 @@ fn look_up(
     }
 }
 
+fn look_up_log_starts(
+    consumer: &BaseConsumer<GroupContext>,
+    lookups: Vec<(Arc<TopicPartition>, Epoch)>,
+    results: &Sender<Command>,
+) {
+    if lookups.is_empty() {
+        return;
+    }
+    let mut list = TopicPartitionList::with_capacity(lookups.len());
+    for tp in lookups.iter().map(|(tp, _)| tp).collect::<BTreeSet<_>>() {
+        list.add_partition(&tp.topic, tp.partition);
+    }
+    let found = list.set_all_offsets(Offset::Beginning);
+    let found = found.and_then(|()| consumer.offsets_for_times(list, LOOKUP_TIMEOUT));
+    let found =
+        found.inspect_err(|error| tracing::debug!(%error, "the starts of logs could not be read")).ok();
+    for (tp, epoch) in lookups {
+        let offset = found.as_ref().and_then(|list| offset_in(list, &tp.topic, tp.partition));
+        let _ = results.send(Command::LogStart { tp, epoch, offset });
+    }
+}
+
 /// Returns the offset and its metadata, if the partition has one.
 pub(crate) fn committed_offset(element: &TopicPartitionListElem<'_>) -> Option<(i64, String)> {
     let Offset::Offset(offset) = element.offset() else { return None };
@@ -116,8 +145,8 @@ fn commit(consumer: &BaseConsumer<GroupContext>, mut due: Vec<OffsetCommit>, res
         }
         result => {
             let error = result.err();
-            for OffsetCommit { tp, epoch, next, metadata, .. } in due {
-                let _ = results.send(Command::Committed { tp, epoch, next, metadata, error });
+            for OffsetCommit { tp, epoch, next, record, .. } in due {
+                let _ = results.send(Command::Committed { tp, epoch, next, record, error });
             }
         }
     }
@@ -172,6 +201,7 @@ mod tests {
             tp,
             epoch: Epoch(1),
             next: tracker.due().unwrap(),
+            record: None,
             metadata: None,
             ended: CancellationToken::new(),
         };

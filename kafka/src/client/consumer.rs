@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::__private::Deployment;
 use einmal::__private::quota::Amount;
+use einmal::__private::{Deployment, Rewind};
 use einmal::worker::{HealthCell, Member, WorkerConfig};
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
@@ -26,6 +26,15 @@ use crate::names;
 use crate::offsets::ledger::Ledger;
 use crate::source::{AckSender, Command, DeliveryQueue, KafkaSource};
 use crate::token::TokenProvider;
+
+/// What a consumer knows of its worker.
+#[derive(Clone, Debug)]
+pub(crate) struct WorkerLink {
+    pub(crate) expectations: Expectations,
+    pub(crate) config: WorkerConfig,
+    pub(crate) deployment: Arc<Deployment>,
+    pub(crate) rewind: Rewind,
+}
 
 /// The partitions' backlogs together hold up to this many times as many messages as the delivery queue.
 const BACKLOG_FACTOR: usize = 64;
@@ -93,29 +102,26 @@ impl KafkaConsumer {
     pub(crate) fn start_for_worker(
         config: &KafkaConfig,
         health: HealthCell,
-        worker: Option<(Expectations, WorkerConfig, Arc<Deployment>)>,
+        worker: Option<WorkerLink>,
     ) -> Result<(KafkaSource, Self), KafkaError> {
         // This also tells the provider the runtime, which the client's threads don't know.
         config.tokens.iter().for_each(TokenProvider::refresh_if_due);
         let (commands, received) = channel();
         let queue = Arc::new(DeliveryQueue::new(config.limits.queue_len, config.limits.queue_bytes));
-        let worker_config = worker.as_ref().map(|(_, worker_config, _)| *worker_config);
+        let worker_config = worker.as_ref().map(|worker| worker.config);
         let waiting =
             Amount { messages: BACKLOG_FACTOR * config.limits.queue_len, bytes: config.limits.queue_bytes };
         let ledger = Ledger::new(AckSender::new(commands.clone()), worker_config, waiting)
             .with_batches(config.limits.batch);
         let mut state = ConsumerState::new(ledger, queue.clone(), config, received, health.clone());
-        let (expectations, deployment) =
-            worker.map(|(expectations, _, deployment)| (expectations, deployment)).unzip();
+        let expectations = worker.as_ref().map(|worker| worker.expectations.clone());
         state.client_health.start();
         let threads = Threads::default();
-        if let Some(deployment) = deployment {
+        if let Some(WorkerLink { deployment, rewind, .. }) = worker {
             state.lost_offsets =
                 LostOffsets::start(config, Arc::clone(&deployment), &threads, &state.stopped);
             state.deployment = deployment;
-            state.positions.reader = Handle::try_current().ok().map(|runtime| (runtime, commands.clone()));
-            state.positions.starts_at_beginning =
-                !config.resets_to_end() && !config.requires_committed_offset();
+            state.rewind = rewind;
         }
         state.topics =
             topics::watch(config.clone(), expectations, health.clone(), &threads, state.stopped.clone());

@@ -100,7 +100,8 @@ impl ConsumerState {
                 total_lag = Some(lag.unsigned_abs().saturating_add(total_lag.unwrap_or(0)));
             }
             // Probe only partitions with a leader, because one without would fail the whole request for end offsets.
-            if partition_stats.is_some_and(|partition_stats| partition_stats.leader >= 0) {
+            partition.has_leader = partition_stats.is_some_and(|partition_stats| partition_stats.leader >= 0);
+            if partition.has_leader {
                 with_leader.push((tp.clone(), partition.epoch));
                 paused.extend(partition.is_paused().then(|| (tp.clone(), partition.epoch)));
             } else {

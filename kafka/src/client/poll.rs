@@ -140,7 +140,7 @@ impl<'a> Poller<'a> {
 
     fn check_start_offsets(&self, now: Duration) {
         let mut state = self.consumer.context().state();
-        state.check_failover();
+        state.drain_for_rewind();
         for tp in state.check_start_offsets(now) {
             // This fails until the client has started to fetch the partition.
             match self.consumer.seek(&tp.topic, tp.partition, Offset::Beginning, SEEK_TIMEOUT) {
@@ -148,7 +148,7 @@ impl<'a> Poller<'a> {
                 Err(error) => tracing::debug!(%error, "{tp} can't be rewound yet"),
             }
         }
-        state.finish_rewind();
+        state.compare_with_store(now);
     }
 
     /// Receives messages from the client while there is capacity. Returns true if more may be available.
@@ -384,8 +384,7 @@ impl<'a> Poller<'a> {
         let name_by = commit_by.min(now() + LAST_SAVE_TIMEOUT);
         loop {
             self.consumer.context().state().process_commands(Duration::ZERO);
-            let awaits_save =
-                now() < name_by && self.consumer.context().state().deployment.is_saving_positions();
+            let awaits_save = now() < name_by && self.consumer.context().state().rewind.is_saving();
             self.commit();
             let uncommitted =
                 self.consumer.context().state().ledger.iter().filter(|p| p.has_uncommitted()).count();

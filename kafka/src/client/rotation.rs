@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::__private::{Deployment, IssueKind, log_repeated};
+use einmal::__private::{IssueKind, log_repeated};
 use einmal::Password;
-use einmal::worker::{Incoming, Member, Source, Worker, WorkerConfig};
+use einmal::worker::{Incoming, Member, Source, Worker};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::client::consumer::WorkerLink;
 use crate::client::health::ISSUES;
-use crate::client::topics::Expectations;
 use crate::{KafkaAck, KafkaConfig, KafkaConsumer, KafkaError, KafkaErrorKind, KafkaSource};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(crate) struct PasswordRotation {
     pub(crate) config: KafkaConfig,
     pub(crate) password: Password,
     pub(crate) worker: Arc<Worker>,
-    pub(crate) worker_settings: (Expectations, WorkerConfig, Arc<Deployment>),
+    pub(crate) link: WorkerLink,
 }
 
 impl PasswordRotation {
@@ -61,10 +61,9 @@ impl PasswordRotation {
         };
         loop {
             let config = self.config.with_password(&current_password);
-            let worker_settings = Some(self.worker_settings.clone());
-            let (source, consumer) =
-                KafkaConsumer::start_for_worker(&config, health.clone(), worker_settings)
-                    .inspect_err(|error| health.fatal(error.to_string()))?;
+            let link = Some(self.link.clone());
+            let (source, consumer) = KafkaConsumer::start_for_worker(&config, health.clone(), link)
+                .inspect_err(|error| health.fatal(error.to_string()))?;
             let _ = sources.send(source);
             let next = stop_intake.run_until_cancelled(self.next_password(Some(&current_password))).await;
             consumer.stop_intake();

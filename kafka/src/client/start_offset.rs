@@ -6,14 +6,30 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::__private::{GroupOffset, Rewind};
+
 use crate::client::commit::CommitJob;
 use crate::client::state::{ConsumerState, RestartReason, now};
-use crate::client::store_position::Start;
-use crate::offsets::partition::StartCheck;
+use crate::offsets::partition::{Partition, StartCheck};
 use crate::source::{Epoch, TopicPartition};
 
 /// The delay before a failed lookup or seek is repeated.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+pub(super) const RETRY_AFTER: Duration = Duration::from_millis(500);
+
+impl Partition {
+    /// Has the worker compare `commit` with the store's position in `log`.
+    fn request_check(
+        &mut self,
+        rewind: &Rewind,
+        log: &str,
+        commit: Option<GroupOffset>,
+        starts_at_beginning: bool,
+    ) {
+        let tracked =
+            self.tracked.get_or_insert_with(|| rewind.track(&self.tp.topic, log, self.tp.partition));
+        tracked.check(commit, self.history.settled_end(), starts_at_beginning);
+    }
+}
 
 impl ConsumerState {
     /// Records a topic's ID. If the topic was recreated, revokes its partitions and requests a new client. The old
@@ -42,35 +58,42 @@ impl ConsumerState {
     pub(crate) fn check_start_offsets(&mut self, now: Duration) -> Vec<Arc<TopicPartition>> {
         let mut lookups = Vec::new();
         let mut rewinds = Vec::new();
-        let mut starts = Vec::new();
         for partition in self.ledger.iter_mut() {
             let topic = &*partition.tp.topic;
-            // The client logs the topic's ID before the first message arrives, unless the broker has no topic IDs.
-            let can_compare = || self.topic_ids.is_known(topic) || !partition.is_new();
             partition.start = match &partition.start {
                 StartCheck::Unchecked { retry_at } if now >= *retry_at => {
                     lookups.push((partition.tp.clone(), partition.epoch));
                     StartCheck::LookingUp
                 }
                 StartCheck::Found(None) if self.lost_offsets.is_checking(topic, now) => continue,
-                StartCheck::Found(found) if can_compare() => {
+                StartCheck::Found(found) => {
                     let metadata = found.as_ref().map(|(_, metadata)| metadata.as_str());
                     let own = metadata.and_then(|metadata| self.topic_ids.read(metadata));
-                    self.log_check.expects_topic_ids |= own.is_some();
+                    // The client logs the topic's ID before the first message arrives, unless the broker has none.
+                    let needs_id = own.is_none_or(|own| own.topic_id.is_some()) && partition.is_new();
+                    if needs_id && !self.topic_ids.is_known(topic) {
+                        continue;
+                    }
+                    self.log_check.expects_topic_ids |= own.is_some_and(|own| own.topic_id.is_some());
                     if self.topic_ids.must_rewind(topic, metadata) {
                         StartCheck::Rewind { retry_at: now }
                     } else {
-                        starts.push(Start {
-                            tp: partition.tp.clone(),
-                            epoch: partition.epoch,
-                            committed: found.as_ref().map(|(offset, _)| *offset),
-                            own_log: own.map(|(_, log)| log.to_owned()),
-                            named: own.and_then(|(named, _)| named),
+                        let topic_id = own.map_or(self.topic_ids.id(topic), |own| own.topic_id);
+                        let commit = found.as_ref().map(|(offset, _)| GroupOffset {
+                            offset: *offset,
+                            is_own: own.is_some(),
+                            record: own.and_then(|own| own.record),
                         });
+                        let log = self.topic_ids.log_name(topic, topic_id).into_owned();
+                        partition.request_check(&self.rewind, &log, commit, self.starts_at_beginning);
                         StartCheck::Comparing
                     }
                 }
-                StartCheck::Committing if !partition.has_uncommitted() => StartCheck::Checked,
+                StartCheck::Reset => {
+                    let log = self.topic_ids.log_name(topic, self.topic_ids.id(topic));
+                    partition.request_check(&self.rewind, &log, None, /* starts_at_beginning */ false);
+                    StartCheck::Comparing
+                }
                 StartCheck::Rewind { retry_at } if now >= *retry_at => {
                     rewinds.push(partition.tp.clone());
                     StartCheck::Rewind { retry_at: now + RETRY_AFTER }
@@ -81,7 +104,6 @@ impl ConsumerState {
         if let Some(committer) = self.committer.as_ref().filter(|_| !lookups.is_empty()) {
             let _ = committer.send(CommitJob::LookUp(lookups));
         }
-        self.compare_with_store(starts);
         rewinds
     }
 
@@ -115,6 +137,6 @@ impl ConsumerState {
             "{tp} is read from its start, because the topic was recreated or the cluster has changed, and the group \
              has no offset for the new topic"
         );
-        self.ledger.restart_epoch(topic, *partition, StartCheck::Checked);
+        self.ledger.restart_epoch(topic, *partition, StartCheck::Reset);
     }
 }

@@ -8,15 +8,13 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use einmal::__private::Deployment;
-use einmal::__private::log_repeated;
+use einmal::__private::{Deployment, Rewind, log_repeated};
 use einmal::worker::HealthCell;
 use einmal::{Clock, SystemClock};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::commit::{CommitJob, OffsetCommit};
-use crate::client::failover::Failover;
 use crate::client::health::ClientHealth;
 use crate::client::log_check::LogCheck;
 use crate::client::lost_offsets::LostOffsets;
@@ -25,7 +23,6 @@ use crate::client::metadata::{self, MetadataRequest};
 use crate::client::probe;
 use crate::client::resets::Reset;
 use crate::client::stalls::Stalls;
-use crate::client::store_position::StorePositions;
 use crate::client::subscription::SubscriptionCheck;
 use crate::client::survey::PendingJoin;
 use crate::client::throttles::Throttles;
@@ -107,8 +104,9 @@ pub(crate) struct ConsumerState {
     pub(crate) pending_join: Option<PendingJoin>,
     pub(crate) topic_ids: TopicIds,
     pub(crate) lost_offsets: LostOffsets,
-    pub(crate) positions: StorePositions,
-    pub(crate) failover: Failover,
+    pub(crate) rewind: Rewind,
+    /// Whether a partition without an offset starts at its beginning.
+    pub(crate) starts_at_beginning: bool,
     pub(crate) log_check: LogCheck,
     /// Set when the client must be replaced.
     pub(crate) restart: Option<RestartReason>,
@@ -159,8 +157,8 @@ impl ConsumerState {
             topic_ids: TopicIds::new(config.requires_committed_offset()),
             pending_join: None,
             lost_offsets: LostOffsets::default(),
-            positions: StorePositions::default(),
-            failover: Failover::default(),
+            rewind: Rewind::default(),
+            starts_at_beginning: !config.resets_to_end() && !config.requires_committed_offset(),
             log_check: LogCheck::new(protocol::is_consumer(&config.client)),
             restart: None,
             health,
@@ -186,9 +184,9 @@ impl ConsumerState {
                 Command::Dropped(reference) => self.ledger.dropped(&reference, now(), self.limits.drain),
                 Command::Offloaded(reference) => self.ledger.offloaded(&reference),
                 Command::Refetch(reference, reply) => self.ledger.refetch(&reference, reply),
-                Command::Committed { tp, epoch, next, metadata, error } => {
+                Command::Committed { tp, epoch, next, record, error } => {
                     if error.is_none() {
-                        self.record_commit(&tp, epoch, next.get(), metadata.as_deref());
+                        self.confirm_commit(&tp, epoch, next.get(), record);
                     }
                     self.committed(&tp, epoch, next, error);
                 }
@@ -203,7 +201,7 @@ impl ConsumerState {
                         .for_each(|topic| self.client_health.observe_topic_exists(topic, now()));
                 }
                 Command::LookedUp { tp, epoch, result } => self.looked_up(&tp, epoch, result),
-                Command::Compared(starts, stored) => self.compared(starts, &stored),
+                Command::LogStart { tp, epoch, offset } => self.found_log_start(&tp, epoch, offset),
                 Command::Cluster(cluster) => self.topic_ids.cluster = Some(cluster),
                 Command::Probed(response) => self.probed(response),
                 Command::CapacityFreed | Command::Poll => {}
@@ -221,7 +219,7 @@ impl ConsumerState {
 
     /// Moves waiting messages to the delivery queue, as far as there is capacity.
     pub(crate) fn dispatch(&mut self) {
-        if !self.stopping && self.restart.is_none() && self.failover.rewinds_for.is_none() {
+        if !self.stopping && self.restart.is_none() && !self.rewind.is_draining() {
             self.queue.fill(|capacity| self.ledger.dispatch(capacity));
         }
     }
@@ -311,7 +309,7 @@ impl ConsumerState {
 
     /// Sends the commits that are due to the commit thread.
     pub(crate) fn commit(&mut self) {
-        self.name_saved_positions();
+        self.request_record_commits();
         let due = self.ledger.commit(now(), self.limits.commit_every);
         self.send(due);
     }
@@ -346,7 +344,8 @@ impl ConsumerState {
 
     fn send(&mut self, mut due: Vec<OffsetCommit>) {
         for entry in &mut due {
-            entry.metadata = self.topic_ids.metadata(&entry.tp.topic, self.position_for(entry));
+            entry.record = self.record_for(entry);
+            entry.metadata = self.topic_ids.metadata(&entry.tp.topic, entry.record);
         }
         if let Some(committer) = self.committer.as_ref().filter(|_| !due.is_empty()) {
             let _ = committer.send(CommitJob::Commit(due));

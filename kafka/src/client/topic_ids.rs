@@ -5,12 +5,13 @@
 //! librdkafka logs every change before it fetches with the new ID. Each commit carries the ID in its metadata, so
 //! that the next owner of a partition recognizes an offset that belongs to a deleted topic.
 //!
-//! The metadata is `einmal:<position>:<cluster>:<topic ID>`, or the same without a [position](NamedPosition). 0.2.0 reads
-//! the longer form as a commit from another cluster, whose offset is valid.
+//! The metadata is `einmal:<record>:<cluster>:<topic ID>`. It can lack either the [record](CommitRecord) or the topic
+//! ID, with its colon. 0.3.0 skips a record that it can't parse, and takes a commit without a topic ID for a tool's.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::client::named_position::NamedPosition;
+use einmal::__private::CommitRecord;
 
 /// The `debug` context in which librdkafka logs a new topic ID.
 pub(crate) const DEBUG_CONTEXT: &str = "topic";
@@ -27,6 +28,13 @@ pub(crate) fn parse<'a>(facility: &str, line: &'a str) -> Option<(&'a str, &'a s
     let (_, topic) = before.rsplit_once(' ')?;
     let (_, id) = ids.split_once(" to ")?;
     (id != NO_ID).then_some((topic, id))
+}
+
+/// The metadata of a commit that Einmal has made in this cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct OwnCommit<'a> {
+    pub(crate) record: Option<CommitRecord>,
+    pub(crate) topic_id: Option<&'a str>,
 }
 
 /// The topic IDs that this consumer has seen.
@@ -67,34 +75,43 @@ impl TopicIds {
         self.current.get(topic).map(String::as_str)
     }
 
+    /// Returns the name under which the store has the positions in `topic`.
+    pub(crate) fn log_name<'a>(&self, topic: &str, id: Option<&'a str>) -> Cow<'a, str> {
+        id.map_or_else(
+            || format!("{}/{topic}", self.cluster.as_deref().unwrap_or_default()).into(),
+            Cow::from,
+        )
+    }
+
     /// Returns the metadata for a commit to this topic.
-    pub(crate) fn metadata(&self, topic: &str, named: Option<NamedPosition>) -> Option<String> {
+    pub(crate) fn metadata(&self, topic: &str, record: Option<CommitRecord>) -> Option<String> {
         let cluster = self.cluster.as_ref().filter(|_| self.accepts_metadata)?;
-        let position = named.map(|named| format!("{named}:")).unwrap_or_default();
-        Some(format!("{METADATA_PREFIX}{position}{cluster}:{}", self.id(topic)?))
-    }
-
-    /// Returns the position and the topic ID in the metadata of an offset that was committed in this cluster.
-    pub(crate) fn read<'a>(&self, metadata: &'a str) -> Option<(Option<NamedPosition>, &'a str)> {
-        let fields = metadata.strip_prefix(METADATA_PREFIX)?;
-        let id_in = |rest: &'a str| rest.strip_prefix(self.cluster.as_deref()?)?.strip_prefix(':');
-        if let Some(id) = id_in(fields) {
-            return Some((None, id));
+        match (record, self.id(topic)) {
+            (Some(record), Some(id)) => Some(format!("{METADATA_PREFIX}{record}:{cluster}:{id}")),
+            (Some(record), None) => Some(format!("{METADATA_PREFIX}{record}:{cluster}")),
+            (None, Some(id)) => Some(format!("{METADATA_PREFIX}{cluster}:{id}")),
+            (None, None) => None,
         }
-        let (position, rest) = fields.split_once(':')?;
-        Some((NamedPosition::parse(position), id_in(rest)?))
     }
 
-    /// Returns only the topic ID of [`read`](Self::read).
-    pub(crate) fn id_in<'a>(&self, metadata: &'a str) -> Option<&'a str> {
-        self.read(metadata).map(|(_, id)| id)
+    /// Returns `None` for the metadata of a tool, or of another cluster.
+    pub(crate) fn read<'a>(&self, metadata: &'a str) -> Option<OwnCommit<'a>> {
+        let fields = metadata.strip_prefix(METADATA_PREFIX)?;
+        let cluster = self.cluster.as_deref()?;
+        let id_in = |rest: &'a str| rest.strip_prefix(cluster)?.strip_prefix(':');
+        if let Some(id) = id_in(fields) {
+            return Some(OwnCommit { record: None, topic_id: Some(id) });
+        }
+        let (record, rest) = fields.split_once(':')?;
+        let topic_id = if rest == cluster { None } else { Some(id_in(rest)?) };
+        Some(OwnCommit { record: CommitRecord::parse(record), topic_id })
     }
 
     /// Returns whether a partition must be read from its start, given the metadata of its committed offset, if any.
     pub(crate) fn must_rewind(&self, topic: &str, committed: Option<&str>) -> bool {
         let recreated = self.recreated.contains(topic);
         let Some(metadata) = committed else { return recreated && !self.requires_committed_offset };
-        match (self.id_in(metadata), self.current.get(topic)) {
+        match (self.read(metadata).and_then(|own| own.topic_id), self.current.get(topic)) {
             (Some(committed_id), Some(id)) => committed_id != id,
             // An offset that was committed without a topic ID may belong to the topic before it was recreated.
             _ => recreated,
@@ -115,18 +132,21 @@ mod tests {
     }
 
     #[test]
-    fn named_position_stands_where_0_2_0_ignores_it() {
+    fn metadata_has_the_record_with_and_without_a_topic_id() {
         let mut ids = TopicIds { cluster: Some("c".to_owned()), ..TopicIds::new(false) };
         ids.observe("t", "id");
-        for position in ["0.21", "1f.0@9c"] {
-            let named = NamedPosition::parse(position);
-            let metadata = ids.metadata("t", named).unwrap();
-            assert_eq!(metadata, format!("einmal:{position}:c:id"));
-            assert_eq!(ids.read(&metadata), Some((named, "id")));
+        for text in ["0.21", "1f.30@9c,5,10,20,1800000000,44"] {
+            let record = CommitRecord::parse(text);
+            for (topic, topic_id, end) in [("t", Some("id"), ":id"), ("without-id", None, "")] {
+                let metadata = ids.metadata(topic, record).unwrap();
+                assert_eq!(metadata, format!("einmal:{text}:c{end}"));
+                assert_eq!(ids.read(&metadata), Some(OwnCommit { record, topic_id }));
+            }
         }
-        assert_eq!(ids.read("einmal:0.21:mirror:id"), None);
-        assert_eq!(ids.read("einmal:future:c:id"), Some((None, "id")));
+        assert_eq!(ids.read("einmal:0.21:mirror:id").or(ids.read("einmal:0.21:mirror")), None);
+        assert_eq!(ids.read("einmal:future:c:id"), Some(OwnCommit { record: None, topic_id: Some("id") }));
         assert!(ids.must_rewind("t", Some("einmal:0.21:c:older")));
+        assert!(!ids.must_rewind("t", Some("einmal:0.21:c")), "the broker has gained topic IDs");
     }
 
     #[test]

@@ -92,21 +92,8 @@ impl Ledger {
         };
         self.restart_epoch(&tp.topic, tp.partition, start);
         self.update_partition(&tp.topic, tp.partition, |partition| {
-            partition.history = history;
+            (partition.history, partition.tracked) = history;
             offset.inspect(|offset| partition.start_at(*offset));
-        });
-    }
-
-    /// Reads the partition again from `offset`. If that is below the `committed` one, it is committed first.
-    pub(crate) fn reread(&mut self, tp: &TopicPartition, offset: i64, committed: Option<i64>) {
-        self.restart_at(tp, Some(offset), StartCheck::Committing);
-        self.update_partition(&tp.topic, tp.partition, |partition| {
-            partition.history.go_back_to(offset);
-            partition.history.record_settled(committed.unwrap_or(0), []);
-            if Some(offset) < committed {
-                partition.history.unnamed = None;
-                partition.request_commit(offset);
-            }
         });
     }
 
@@ -159,7 +146,7 @@ impl Ledger {
             self.restart_epoch(
                 topic,
                 number,
-                if checked { StartCheck::Checked } else { StartCheck::Unchecked { retry_at: now } },
+                if checked { StartCheck::Reset } else { StartCheck::Unchecked { retry_at: now } },
             );
             self.update_partition(topic, number, |partition| partition.receive(delivery, now));
         }

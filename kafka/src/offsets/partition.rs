@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use einmal::__private::quota::Amount;
-use einmal::__private::{settled_before, tombstone_after_gap};
+use einmal::__private::{TrackedPartition, settled_before, tombstone_after_gap};
 use einmal::Delivery;
 use einmal::worker::Incoming;
 use tokio_util::sync::CancellationToken;
@@ -45,8 +45,15 @@ pub(crate) struct Partition {
     pub(crate) epoch: Epoch,
     pub(crate) start: StartCheck,
     pub(crate) lag: Lag,
+    /// As of the client's last statistics.
+    pub(crate) has_leader: bool,
     pub(crate) history: History,
+    /// It is `None` until the group's offset is known.
+    pub(crate) tracked: Option<TrackedPartition>,
     pub(super) offloaded: Offloaded,
+    /// The offset at which this epoch was made to begin, instead of the committed one.
+    restarted_at: Option<i64>,
+    first_received: Option<i64>,
     /// The lowest offset that the client can return next.
     position: i64,
     /// Whether the client has yet to seek to `position`. Its messages are ignored until then.
@@ -92,6 +99,7 @@ pub(crate) enum StartCheck {
     Unchecked {
         retry_at: Duration,
     },
+    /// The committed offset or the start of the log is being looked up.
     LookingUp,
     /// The lookup has returned the committed offset and its metadata, or `None` if the group has no offset.
     Found(Option<(i64, String)>),
@@ -99,10 +107,14 @@ pub(crate) enum StartCheck {
     Rewind {
         retry_at: Duration,
     },
-    /// The store's position is being read.
+    /// The committed offset belongs to other messages, so the partition is checked as one without an offset.
+    Reset,
+    /// The worker is reading the store's position, or waits for the commit of an earlier offset.
     Comparing,
-    /// The partition is read again from an earlier offset, once the broker has confirmed that one.
-    Committing,
+    /// The lookup of the log's start has failed, and must be repeated at `retry_at` or later.
+    NeedsLogStart {
+        retry_at: Duration,
+    },
     Checked,
 }
 
@@ -125,7 +137,11 @@ impl Partition {
             epoch,
             start,
             lag: Lag::default(),
+            has_leader: true,
             history: History::default(),
+            tracked: None,
+            restarted_at: None,
+            first_received: None,
             offloaded: Offloaded::default(),
             position: 0,
             must_seek: false,
@@ -164,7 +180,7 @@ impl Partition {
         if offset < self.position {
             return Err(delivery);
         }
-        self.history.first.get_or_insert(offset);
+        self.first_received.get_or_insert(offset);
         self.record_deleted(self.position..offset);
         self.position = offset.saturating_add(1);
         let expected = (!self.is_new()).then(|| self.tracker.end());
@@ -193,23 +209,30 @@ impl Partition {
         self.tracker.low_water_mark().map(NextOffset::get)
     }
 
-    /// Returns the first offset that has not been received.
-    pub(crate) fn end(&self) -> i64 {
-        self.tracker.end()
+    /// Returns the offset from which the client reads in this epoch, unless it chooses that itself.
+    pub(crate) fn start_offset(&self) -> Option<i64> {
+        self.restarted_at.or(self.predecessor.committed)
     }
 
-    /// Takes the history for the next epoch.
-    pub(super) fn take_history(&mut self) -> History {
+    /// Returns the offsets that this epoch has dispatched, unless nothing has been received.
+    pub(crate) fn dispatched(&self) -> Option<Range<i64>> {
+        let end = self.waiting.front().map_or_else(|| self.tracker.end(), |(offset, _)| *offset);
+        Some(self.first_received?..end)
+    }
+
+    /// Takes what the next epoch of this assignment inherits.
+    pub(super) fn take_history(&mut self) -> (History, Option<TrackedPartition>) {
         let mut history = std::mem::take(&mut self.history);
         if self.start == StartCheck::Checked {
             history.record_settled(self.first_unsettled().unwrap_or(0), self.tracker.settled_early());
         }
-        history
+        (history, self.tracked.take())
     }
 
     /// Makes a new epoch begin at `offset`, wherever the client is.
     pub(super) fn start_at(&mut self, offset: i64) {
         self.tracker = OffsetTracker::starting_at(offset);
+        self.restarted_at = Some(offset);
         (self.position, self.must_seek) = (offset, true);
     }
 
@@ -417,7 +440,6 @@ impl Partition {
     }
 
     pub(crate) fn measure_lag(&mut self, statistics: &rdkafka::statistics::Partition) -> LagSample {
-        self.history.log_start = statistics.lo_offset;
         self.record_deleted(0..statistics.lo_offset);
         self.lag.measure(statistics, &self.tracker, self.paused)
     }
@@ -487,6 +509,7 @@ impl Partition {
             tp: self.tp.clone(),
             epoch: self.epoch,
             next,
+            record: None,
             metadata: None,
             ended: self.ended.clone(),
         }

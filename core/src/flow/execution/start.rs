@@ -200,7 +200,7 @@ impl TxGate for StartGate<'_> {
     }
 
     fn check_server(&self, contexts: &[Context]) -> Result<(), Hold> {
-        self.flow.failover.check(self.flow, contexts)
+        self.flow.check_server(contexts)
     }
 
     fn check_expiry(&self, contexts: &[Context]) -> Result<(), Hold> {

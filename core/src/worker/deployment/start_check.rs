@@ -41,7 +41,7 @@ pub(in crate::worker) enum Stage {
 pub(in crate::worker) type StartCheck = watch::Sender<Stage>;
 
 /// Returns whether a later run could read what this one records.
-pub(super) fn keeps_records(store: &dyn DedupStore) -> bool {
+pub(in crate::worker) fn keeps_records(store: &dyn DedupStore) -> bool {
     (store.capabilities().durable || store.capabilities().shared) && store.queue().is_some()
 }
 

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use super::passes::{Pass, Passes};
 use super::{Followed, SourceEnd};
 use crate::clock::{Clock, timeout};
+use crate::flow::rewind_state::RewindState;
 
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval is at least the lag divided by this, so that the open samples of a week are a few hundred.
@@ -69,10 +70,9 @@ impl Sampler {
 
     /// Returns the pass that covers a job that was due by `due_at`.
     pub(super) fn pass_for(&self, due_at: Duration) -> Option<Pass> {
-        let flow = &self.consumer.flow;
         // The offsets that an earlier sample has seen may belong to messages that a failover has lost.
-        let valid_since = flow.failover.offsets_valid_since(flow)?;
-        self.state().passes.covering(due_at.max(valid_since))
+        let RewindState::Steady { since, .. } = *self.consumer.flow.rewind_state() else { return None };
+        self.state().passes.covering(due_at.max(since))
     }
 
     /// Asks for such a pass, for a job that this worker expects to see again within `unseen_for`.

@@ -12,6 +12,7 @@ use crate::clock::timeout;
 use crate::error::{StoreError, timeout_error};
 use crate::flow::placeholder_claim;
 use crate::message::id::{DedupKey, MessageId};
+use crate::worker::rewind::rounds;
 use crate::worker::{Shared, Source, Summary, Worker, WorkerError};
 
 /// An adapter's consumer, such as a member of a Kafka consumer group. The worker tells it when to stop delivering and
@@ -105,13 +106,12 @@ impl Worker {
             }
         };
         let worker_result = worker_result.unwrap_or_else(|error| Err(WorkerError::Panicked(error)));
-        let flow = self.flow();
         let closed = tokio::select! {
             biased;
             closed = member.close() => closed,
-            never = Box::pin(flow.positions.save_while_closing(flow)) => match never {},
+            never = Box::pin(rounds::run_while_closing(&self.shared)) => match never {},
         };
-        Box::pin(flow.positions.save_at_shutdown(flow)).await;
+        Box::pin(rounds::save_at_shutdown(&self.shared)).await;
         match (worker_result, closed) {
             (Ok(summary), Ok(())) => Ok(summary),
             (Ok(_), Err(close_error)) => Err(close_error.into()),

@@ -125,7 +125,8 @@ impl Handovers {
             if responses.len() == count { Ok(responses.into_iter()) } else { Err(missing_response()) }
         };
         // On a new server, the entry would get ahead of the lost messages of its key.
-        let call = on_server(flow.failover.accepted(), call);
+        let server = flow.rewind_state().server();
+        let call = on_server(server, call);
         let mut result = flow.client.call(call, flow.client.call_timeout()).await;
         self.calls.adapt(result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Full));
         for Group { requests, holds_keys, reply } in groups {
