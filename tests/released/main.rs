@@ -28,6 +28,8 @@ mod entry_points;
 mod format_ids;
 #[path = "make/src/ids.rs"]
 mod ids;
+#[path = "make/src/meters.rs"]
+mod meters;
 #[path = "make/src/nested_route.rs"]
 mod nested_route;
 #[path = "make/src/recording_store.rs"]

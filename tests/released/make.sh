@@ -1,10 +1,12 @@
 #!/bin/sh
 # Writes data/<version> with the code of a release, for example:
-#   sh tests/released/make.sh 0.2.0 d991f484
+#   sh tests/released/make.sh 0.3.0 23f5924d
 # It starts its own PostgreSQL, MariaDB, Redis, NATS and Mosquitto servers. `cargo xtask setup` installs them.
+# It also needs EINMAL_KAFKA_BROKERS.
 # EINMAL_RELEASED_MAKE names a generator that is already built with that code.
 set -eu
 version=${1:?usage: make.sh VERSION COMMIT} commit=${2:?usage: make.sh VERSION COMMIT}
+: "${EINMAL_KAFKA_BROKERS:?is not set; cargo xtask services up --only kafka prints it}"
 cd "$(dirname "$0")/../.."
 export EINMAL_REDIS_SERVER="${EINMAL_REDIS_SERVER:-$PWD/target/redis-server/bin/redis-server}"
 make=${EINMAL_RELEASED_MAKE:-$(sh tests/released/build.sh "$commit" released-make tests/released/make/src)}
@@ -38,3 +40,4 @@ done
 "$make" format-ids "$data/format-ids.jsonl"
 "$make" derived-ids "$data/derived-ids.jsonl"
 "$make" nested-route "$data/nested-route.json"
+"$make" kafka-metadata "$EINMAL_KAFKA_BROKERS" "$data/kafka-metadata.txt"

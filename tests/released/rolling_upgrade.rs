@@ -120,10 +120,12 @@ async fn messages_without_ids_keep_their_places_under_the_last_release() {
     let mut traffic = Traffic { topic: &topic, client, end: 0, sent: 0 };
     let store = store::postgres(&url).await.unwrap();
     let operator = Operator::new(store.clone());
-    let until_dead_letter = async |reason: &str| {
-        until_async(reason, WAIT_TIMEOUT, async || {
+    let until_dead_letter = async |payload: &[u8]| {
+        until_async("the only dead letter to lack an ID", WAIT_TIMEOUT, async || {
             let dead_letters = operator.dead_letters(&Filter::default(), 10).await.unwrap();
-            dead_letters.iter().map(|dead_letter| &dead_letter.reason).eq([reason])
+            let [dead_letter] = &dead_letters[..] else { return false };
+            dead_letter.reason == "bad_id"
+                && dead_letter.delivery.as_ref().unwrap().payload().unwrap() == payload
         })
         .await;
     };
@@ -138,7 +140,7 @@ async fn messages_without_ids_keep_their_places_under_the_last_release() {
     let current = start_current(store.clone(), &topic);
     traffic.send_to_one_key(&[("0", false), ("10", true), ("20", false)]);
     traffic.until_committed().await;
-    until_dead_letter("bad_id").await;
+    until_dead_letter(b"0").await;
     current.stop().await.unwrap();
 
     // The release respects the hold, executes the redrive, and dead-letters the second message in its turn.
@@ -147,7 +149,7 @@ async fn messages_without_ids_keep_their_places_under_the_last_release() {
     traffic.until_committed().await;
     assert_eq!(traffic.booked().await, [0; 0]);
     redrive(Some("0")).await;
-    until_dead_letter("rejected").await;
+    until_dead_letter(b"20").await;
     drop(released.stdin.take());
     until_async("the release to stop", WAIT_TIMEOUT, async || released.try_wait().unwrap().is_some()).await;
     assert_eq!(traffic.booked().await, [0, 10]);

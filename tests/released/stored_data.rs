@@ -4,6 +4,7 @@
 mod auctions;
 mod brokers;
 mod embedded;
+mod meters;
 mod postgres;
 mod records;
 mod redis;
@@ -49,14 +50,18 @@ enum Release {
     V0_1_10,
     /// Version 0.2.0 added the jobs of dead-letter hooks, doubts, held timers and the positions in logs.
     V0_2_0,
+    /// Version 0.3.0 added the stand-in IDs of messages that have none.
+    V0_3_0,
 }
 
 impl Release {
     /// Returns this release and all later ones.
     fn and_later(self) -> impl Iterator<Item = Self> {
         use Release::*;
-        let all =
-            [V0_1_0, V0_1_1, V0_1_2, V0_1_3, V0_1_4, V0_1_5, V0_1_6, V0_1_7, V0_1_8, V0_1_9, V0_1_10, V0_2_0];
+        let all = [
+            V0_1_0, V0_1_1, V0_1_2, V0_1_3, V0_1_4, V0_1_5, V0_1_6, V0_1_7, V0_1_8, V0_1_9, V0_1_10, V0_2_0,
+            V0_3_0,
+        ];
         all.into_iter().filter(move |release| *release >= self)
     }
 
@@ -78,6 +83,7 @@ impl Release {
             Self::V0_1_9 => "released/data/0.1.9",
             Self::V0_1_10 => "released/data/0.1.10",
             Self::V0_2_0 => "released/data/0.2.0",
+            Self::V0_3_0 => "released/data/0.3.0",
         })
     }
 

@@ -122,6 +122,11 @@ async fn sled_store_of_0_2_0_opens_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn sled_store_of_0_3_0_opens_and_its_work_is_finished() {
+    open_and_check::<Sled>(Release::V0_3_0, "sled").await;
+}
+
+#[tokio::test]
 async fn fjall_store_of_0_1_4_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_1_4, "fjall").await;
 }
@@ -159,6 +164,11 @@ async fn fjall_store_of_0_1_10_opens_and_its_work_is_finished() {
 #[tokio::test]
 async fn fjall_store_of_0_2_0_opens_and_its_work_is_finished() {
     open_and_check::<Fjall>(Release::V0_2_0, "fjall").await;
+}
+
+#[tokio::test]
+async fn fjall_store_of_0_3_0_opens_and_its_work_is_finished() {
+    open_and_check::<Fjall>(Release::V0_3_0, "fjall").await;
 }
 
 #[tokio::test]
@@ -226,6 +236,14 @@ async fn export_of_0_2_0_is_imported_and_its_work_is_finished() {
 }
 
 #[tokio::test]
+async fn export_of_0_3_0_is_imported_and_its_work_is_finished() {
+    tokio::join!(
+        Box::pin(import_and_check::<Sled>(Release::V0_3_0)),
+        Box::pin(import_and_check::<Fjall>(Release::V0_3_0))
+    );
+}
+
+#[tokio::test]
 async fn original_sled_store_that_0_1_10_wrote_to_opens_and_its_work_is_finished() {
     open_in_format::<Sled>(Release::V0_1_10, "sled-original", StoreFormat::Original).await;
 }
@@ -236,6 +254,11 @@ async fn original_sled_store_that_0_2_0_wrote_to_opens_and_its_work_is_finished(
 }
 
 #[tokio::test]
+async fn original_sled_store_that_0_3_0_wrote_to_opens_and_its_work_is_finished() {
+    open_in_format::<Sled>(Release::V0_3_0, "sled-original", StoreFormat::Original).await;
+}
+
+#[tokio::test]
 async fn original_fjall_store_that_0_1_10_wrote_to_opens_and_its_work_is_finished() {
     open_in_format::<Fjall>(Release::V0_1_10, "fjall-original", StoreFormat::Original).await;
 }
@@ -243,6 +266,11 @@ async fn original_fjall_store_that_0_1_10_wrote_to_opens_and_its_work_is_finishe
 #[tokio::test]
 async fn original_fjall_store_that_0_2_0_wrote_to_opens_and_its_work_is_finished() {
     open_in_format::<Fjall>(Release::V0_2_0, "fjall-original", StoreFormat::Original).await;
+}
+
+#[tokio::test]
+async fn original_fjall_store_that_0_3_0_wrote_to_opens_and_its_work_is_finished() {
+    open_in_format::<Fjall>(Release::V0_3_0, "fjall-original", StoreFormat::Original).await;
 }
 
 #[tokio::test]

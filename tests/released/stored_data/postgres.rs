@@ -104,6 +104,11 @@ async fn postgres_dump_of_0_2_0_is_migrated_without_disturbing_its_workers_and_i
     migrate_and_check(Release::V0_2_0).await;
 }
 
+#[tokio::test]
+async fn postgres_dump_of_0_3_0_is_migrated_without_disturbing_its_workers_and_its_work_is_finished() {
+    migrate_and_check(Release::V0_3_0).await;
+}
+
 async fn migrate_and_check(release: Release) {
     let Some(server) = Server::find("postgres_dump_of_a_release_is_migrated").await else { return };
     let (released, database) = server.restore(release).await;

@@ -71,6 +71,11 @@ async fn redis_dump_of_0_2_0_replays_its_outcomes_and_its_work_is_finished() {
     check_dump_on(Release::V0_2_0, Flavour::Redis).await;
 }
 
+#[tokio::test]
+async fn redis_dump_of_0_3_0_replays_its_outcomes_and_its_work_is_finished() {
+    check_dump_on(Release::V0_3_0, Flavour::Redis).await;
+}
+
 async fn check_dump_on(release: Release, flavour: Flavour) {
     with_dump(release, flavour, async |store, released| {
         check_all_records(store, released, ClaimOwners::Remote).await;

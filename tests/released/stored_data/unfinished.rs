@@ -17,7 +17,7 @@ use http_body_util::{BodyExt, Full};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use super::{Release, ReleasedStore, auctions, waiting};
+use super::{Release, ReleasedStore, auctions, meters, waiting};
 use crate::service::{self, Effects, until};
 use crate::waiting::{PADDING, until_queue_length};
 
@@ -57,6 +57,10 @@ pub async fn finish<S: DedupStore + Clone>(store: &S, released: &ReleasedStore) 
     }
     if released.release >= Release::V0_2_0 {
         auctions::finish(store).boxed_local().await;
+        new_actors.extend(["today", "today"]);
+    }
+    if released.release >= Release::V0_3_0 {
+        meters::finish(store).boxed_local().await;
         new_actors.extend(["today", "today"]);
     }
 

@@ -8,6 +8,8 @@ mod entry_points;
 mod format_ids;
 mod held_auctions;
 mod ids;
+mod kafka_metadata;
+mod meters;
 mod nested_route;
 mod recording_store;
 mod servers;
@@ -45,6 +47,7 @@ async fn main() -> Result<()> {
         }
         ["derived-ids", file] => std::fs::write(file, json_lines(derived_ids::compute().await?)?)?,
         ["nested-route", file] => std::fs::write(file, nested_route_record().await?)?,
+        ["kafka-metadata", brokers, file] => std::fs::write(file, kafka_metadata::lines(brokers).await?)?,
         ["steps", directory] => step_tables::write(Path::new(directory)).await?,
         ["sled", directory] => embedded::<Sled>(Path::new(directory)).await?,
         ["fjall", directory] => embedded::<Fjall>(Path::new(directory)).await?,

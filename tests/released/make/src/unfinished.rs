@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use crate::service::{self, Effects, TEN_YEARS, policy, until};
-use crate::{held_auctions, waiting};
+use crate::{auctions, held_auctions, meters, waiting};
 
 /// A delay that is still pending when the data is written, and has passed when a test runs.
 const SHORT_DELAY: Duration = Duration::from_secs(30);
@@ -33,6 +33,7 @@ pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result
     Box::pin(waiting_messages(store)).await?;
     Box::pin(shared_payloads(store)).await?;
     Box::pin(held_auctions::leave(store)).await?;
+    Box::pin(messages_without_ids(store)).await?;
     indexed_dead_letters(store).await?;
     paused_jobs(store).await?;
     jobs(store).await?;
@@ -40,6 +41,31 @@ pub async fn leave<S: DedupStore + Clone>(store: &S, directory: &Path) -> Result
     accepted_requests(store, directory).await?;
     dead_letters(store).await?;
     Ok(std::fs::write(directory.join("queues.txt"), service::inspect(store).await?)?)
+}
+
+/// Leaves four messages of one key, of which the first and the third have no ID. The dead letter of the first holds the
+/// others.
+async fn messages_without_ids<S: DedupStore + Clone>(store: &S) -> Result<()> {
+    let effects = Effects::default();
+    let worker = meters::worker(store.clone(), &effects)?;
+    let (_broker, source) = auctions::source((0..4).map(|offset| {
+        let delivery = service::delivery(meters::SCOPE, offset, &format!("r-{offset}"));
+        if offset % 2 == 0 { delivery.with_headers(Vec::new()) } else { delivery }
+    }))?;
+    let operator = Operator::new(store.clone());
+    let filter = Filter { scope: Some(meters::SCOPE.into()), ..Filter::default() };
+    let stop = CancellationToken::new();
+    let held = async {
+        let _stop = stop.clone().drop_guard();
+        waiting::until_queue_length(store, &format!("consumer:{}", meters::SCOPE), 4).await?;
+        until("the first message is a dead letter", async || {
+            Ok(operator.dead_letters(&filter, 9).await?.len() == 1)
+        })
+        .await
+    };
+    tokio::try_join!(held, async { Ok(worker.run(source, stop.clone()).await?) })?;
+    ensure!(effects.all().is_empty(), "{:?} did not wait", effects.all());
+    Ok(())
 }
 
 /// Confirms the payload "delivered", rejects the payload "rejected", and asks for a later retry of all others.

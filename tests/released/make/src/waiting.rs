@@ -25,7 +25,8 @@ pub const MESSAGES: [(&str, &str); 3] = [
 /// This many spaces after each payload make it large enough for its events to share it in the store.
 pub const PADDING: usize = 2000;
 
-struct Partitioned(&'static str);
+/// The adapter of a broker with partitions, with its scope.
+pub struct Partitioned(pub &'static str);
 
 impl Adapter for Partitioned {
     type Letters = ();
