@@ -4,18 +4,20 @@
 //! - `tracked_store` routes claims through that table.
 //! - `maintenance` purges expired records, as fast as `pacing` says.
 //! - `poll` reads the statistics of the queues once for all workers.
+//! - `available_time` leaves outages out of the time for which a queue has had no holder.
 //! - `step_sweep` removes the steps that no message needs any more.
 //! - `step_durability` reports a database of transactional steps that can lose commits.
 //! - `forecast` warns hours before the store is full.
 //! - `growth` records the rate of new IDs, from which `projection` derives the steady size days ahead.
 //! - `writes` tracks outcomes that are not stored yet.
 //! - `closing` lets a service wait for the other users of its store.
-//! - `endpoints` tracks and reports the handlers that run while an HTTP client waits.
+//! - `endpoints` tracks and reports the handlers that run while an HTTP client waits, and reports stopped consumers.
 //! - `origins` detects scopes that receive messages from several sources.
 //! - `hazards` has the operator's confirmations, and the scopes that this process runs.
 //! - `restores` detects a store that was restored from a backup.
 //! - `server` identifies the database server, which a failover replaces.
 
+pub(crate) mod available_time;
 pub(crate) mod closing;
 pub(crate) mod endpoints;
 mod forecast;

@@ -14,6 +14,7 @@ use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
 use crate::message::id::Scope;
+use crate::process_state::available_time::AvailableTime;
 use crate::store::queue::{Counts, Entry, QueueName};
 use crate::store::system_tables::{
     find, is_consumer_queue, is_internal, is_job_queue, pause_queue, queue_scope, with_internal_queues,
@@ -32,6 +33,8 @@ const NO_RELAY_AFTER: Duration = Duration::from_secs(10);
 const ORPHANED_AFTER: Duration = Duration::from_secs(60);
 /// The same for a queue whose work is not due yet, so that it can be moved before it is late.
 const ORPHANED_EARLY_AFTER: Duration = Duration::from_mins(10);
+/// How often the counts are read if nothing is sent.
+const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -49,6 +52,8 @@ pub(crate) struct OutboxMonitor {
     /// The undeclared queues that no worker or relay holds, each with the time when that was first seen. The time is
     /// `None` once the warning is logged.
     orphans: Mutex<BTreeMap<QueueName, Option<Duration>>>,
+    /// The clock by which a queue has been without a holder.
+    available_time: Mutex<AvailableTime>,
     /// Starts the refresh task only once.
     watched: Once,
     clock: Arc<dyn Clock>,
@@ -70,8 +75,8 @@ struct DeclaredDestination {
     job_bound: OnceLock<Bound>,
     /// Wakes the destination's relay.
     relay: Arc<Notify>,
-    /// When the queue was first seen without a holder. The age of its entries is not enough, because after a restart
-    /// they are old before their reader has had time to start.
+    /// When the queue was first seen with entries and without a holder. The age of its entries is not enough, because
+    /// after a restart or a store outage they are old before their reader has its lease.
     unheld_since: Mutex<Option<Duration>>,
     /// Set once the missing relay has been reported.
     is_unattended: AtomicBool,
@@ -80,12 +85,16 @@ struct DeclaredDestination {
 }
 
 impl DeclaredDestination {
-    /// Records whether the queue is held, and returns for how long it has not been.
-    fn unheld_for(&self, is_held: bool, now: Duration) -> Option<Duration> {
+    /// Returns for how long the queue has been unread. The store need not report the holder of an empty queue.
+    fn unheld_for(&self, counts: Option<&Counts>, now: Duration) -> Option<Duration> {
         let mut since = self.unheld_since.lock().unwrap_or_else(PoisonError::into_inner);
-        *since = (!is_held).then_some(since.unwrap_or(now));
+        *since = counts.is_some_and(is_unread).then_some(since.unwrap_or(now));
         since.map(|since| now.saturating_sub(since))
     }
+}
+
+const fn is_unread(counts: &Counts) -> bool {
+    !counts.is_held && counts.waiting > 0
 }
 
 /// The fill level that the store last reported, plus what this process has stored after that report.
@@ -163,6 +172,7 @@ impl OutboxMonitor {
             ignores_job_queues: false,
             awaiting_jobs: AwaitingJobs::default(),
             orphans: Mutex::default(),
+            available_time: Mutex::new(AvailableTime::new(WATCH_INTERVAL)),
             watched: Once::new(),
         })
     }
@@ -263,7 +273,7 @@ impl OutboxMonitor {
                     let _ = outbox.load_id_seeds().await;
                 }
                 loop {
-                    clock.sleep(NO_RELAY_AFTER / 2).await;
+                    clock.sleep(WATCH_INTERVAL).await;
                     let Some(outbox) = outbox.upgrade() else { return };
                     outbox.refresh_if_idle().await;
                 }
@@ -329,7 +339,8 @@ impl OutboxMonitor {
                 let counts = timeout(&*self.clock, REFRESH_TIMEOUT, look).await;
                 let result = counts
                     .unwrap_or_else(|| Err(timeout_error(REFRESH_TIMEOUT)))
-                    .map(|counts| self.update(&counts));
+                    .map(|counts| self.update(&counts))
+                    .inspect_err(|_| self.available_time().record_failure());
                 *self.last_refresh() = Some((self.clock.monotonic(), result));
             }
         }
@@ -344,6 +355,10 @@ impl OutboxMonitor {
         self.last_refresh.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn available_time(&self) -> MutexGuard<'_, AvailableTime> {
+        self.available_time.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn is_stale(&self) -> bool {
         self.last_refresh().as_ref().is_none_or(|(at, result)| {
             let ttl =
@@ -353,7 +368,8 @@ impl OutboxMonitor {
     }
 
     fn update(&self, counts: &[Counts]) {
-        let now = self.clock.monotonic();
+        self.available_time().record_read(self.store.local_state(), self.clock.monotonic());
+        let now = self.available_time().now();
         self.warn_of_orphaned_queues(counts, now);
         self.seeds.observe(counts);
         let counts: &[_] = &counts
@@ -380,8 +396,7 @@ impl OutboxMonitor {
             // Alerts need the age most when no relay exports it. The other gauges stay absent, which shows the cause.
             counts.unwrap_or(&Counts::empty(queue.clone())).export_age();
             level.set(counts.map_or((0, 0), |queue_counts| (queue_counts.waiting, queue_counts.bytes)));
-            let unheld_for =
-                declared.unheld_for(counts.is_some_and(|queue_counts| queue_counts.is_held), now);
+            let unheld_for = declared.unheld_for(counts, now);
             let unattended = counts
                 .filter(|queue_counts| queue_counts.oldest.min(unheld_for) >= Some(NO_RELAY_AFTER))
                 .filter(|_| !is_worker_stopped.load(Ordering::Relaxed));
@@ -405,7 +420,6 @@ impl OutboxMonitor {
     /// A consumer's queue is left to the workers' health, because a consumer holds its queue only at times.
     fn warn_of_orphaned_queues(&self, all: &[Counts], now: Duration) {
         let local = self.store.local_state();
-        let is_unread = |counts: &Counts| !counts.is_held && counts.waiting > 0;
         let is_paused = |queue: &QueueName| {
             Scope::stored(queue_scope(queue.as_str()))
                 .is_some_and(|scope| find(all, &pause_queue(&scope)).is_some())

@@ -275,6 +275,20 @@ async fn messages_of_a_removed_topic_are_reported_until_it_is_consumed_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn store_outage_does_not_count_as_time_without_a_subscription() {
+    let shop = Shop::with_backlog(30).await;
+    let moved = shop.start("payments-v2", |ledger| ledger).await;
+    sleep(25 * SECOND).await;
+    shop.disk.is_standby.store(true, Ordering::Relaxed);
+    sleep(300 * SECOND).await;
+    shop.disk.is_standby.store(false, Ordering::Relaxed);
+    sleep(20 * SECOND).await;
+    assert!(!moved.health().contains("subscription"), "{}", moved.health());
+    sleep(60 * SECOND).await;
+    assert_says(&moved.health(), &["30 wait for a subscription"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn messages_of_a_topic_that_is_gone_run_after_the_remedy() {
     let shop = Shop::with_backlog(30).await;
     shop.fix();

@@ -11,7 +11,9 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, Refusal, SettleAnswer, SettleRequ
 use einmal::store::LocalState;
 use einmal::store::queue::{Counts, QueueStore};
 use einmal::worker::{Ack, Assignment, Incoming, Source};
-use einmal::{Capabilities, Clock, DedupStore, Delivery, MemoryConfig, MemoryStore, StoreError, Timestamp};
+use einmal::{
+    Capabilities, Clock, DedupStore, Delivery, MemoryConfig, MemoryStore, Purged, StoreError, Timestamp,
+};
 use einmal_test_support::hooks::{Hooked, Hooks};
 use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
@@ -61,6 +63,8 @@ pub(super) struct DiskState {
     /// Refuses the next write of outcomes, and leaves their claims in place.
     pub(super) refuses_next_outcomes: Arc<AtomicBool>,
     pub(super) is_shared: Arc<AtomicBool>,
+    /// Fails the purge, by which a process notices that the store accepts no writes.
+    pub(super) is_standby: Arc<AtomicBool>,
 }
 
 impl Default for DiskState {
@@ -74,6 +78,7 @@ impl Default for DiskState {
             failed_claims: Arc::default(),
             refuses_next_outcomes: Arc::default(),
             is_shared: Arc::default(),
+            is_standby: Arc::default(),
         }
     }
 }
@@ -110,6 +115,13 @@ impl Hooks for DiskState {
             return vec![Err(connection_lost()); requests.len()];
         }
         self.store.claim_many(requests).await
+    }
+
+    async fn purge_expired(&self, limit: usize) -> Result<Purged, StoreError> {
+        if self.is_standby.load(Ordering::Relaxed) {
+            return Err(connection_lost());
+        }
+        self.store.purge_expired(limit).await
     }
 
     async fn settle_many(&self, requests: Vec<SettleRequest>) -> Vec<Result<SettleAnswer, StoreError>> {

@@ -16,6 +16,7 @@ use crate::operator::queues::shell_word;
 use crate::operator::queues::stranded::stranded_remedy;
 use crate::operator::queues::waits::Reason;
 use crate::operator::{Result, Retries};
+use crate::process_state::available_time::AvailableTime;
 use crate::store::queue::Counts;
 use crate::store::system_tables::is_consumer_queue;
 use crate::worker::Summary;
@@ -73,9 +74,19 @@ impl OperatorAgent<'_> {
         let mut search = HeldKeySearch::default();
         let mut due_since = DueSince::default();
         let mut holder_log = HolderLog::default();
-        let _first_poll = self.counts.subscribe().changed().await;
+        let mut time = AvailableTime::new(INTERVAL);
+        let mut polls = self.counts.subscribe();
+        let _first_poll = polls.changed().await;
+        polls.mark_changed();
         loop {
-            let all = Arc::clone(&self.counts.borrow());
+            let flow = &self.shared.flow;
+            // During an outage, the counts remain those of the last successful poll.
+            if polls.has_changed().unwrap_or_default() {
+                time.record_read(Some(flow.client.store.local()), flow.clock.monotonic());
+            } else {
+                time.record_failure();
+            }
+            let all = Arc::clone(&polls.borrow_and_update());
             let report = async {
                 let retries = self.read_retries(&all).await?;
                 share.update(retries.counts.held, self.shared.counters.summary(Default::default()));
@@ -89,8 +100,8 @@ impl OperatorAgent<'_> {
                 let overdue = due_since.update(&retries.due_postponed, self.shared.flow.clock.monotonic());
                 let paused_at = self.paused_at(&retries).await;
                 self.publish_retries(&retries, overdue, advice, paused_at);
-                unattended.check(&all).await?;
-                subscriptions.check(self, &all, &retries).await
+                unattended.check(&all, &time).await?;
+                subscriptions.check(self, &all, &retries, &time).await
             };
             if let (Err(error), ()) = tokio::join!(report, self.shared.flow.clock.sleep(INTERVAL)) {
                 tracing::debug!(%error, "the stored messages can't be counted");

@@ -10,6 +10,7 @@ use crate::health::IssueKind;
 use crate::operator::queues::stranded::stranded_remedy;
 use crate::operator::queues::subscriptions::StoredSource;
 use crate::operator::{Result, Retries};
+use crate::process_state::available_time::AvailableTime;
 use crate::store::queue::{Counts, QueueName};
 use crate::store::system_tables::{find, is_internal};
 
@@ -41,9 +42,8 @@ impl<'a> UnattendedQueues<'a> {
         self.agent.shared.flow.client.store.local().has_worker(queue)
     }
 
-    pub(super) async fn check(&mut self, all: &[Counts]) -> Result<()> {
-        let flow = &self.agent.shared.flow;
-        let now = flow.clock.monotonic();
+    pub(super) async fn check(&mut self, all: &[Counts], time: &AvailableTime) -> Result<()> {
+        let now = time.now();
         let mut found = BTreeMap::new();
         let unread = all.iter().filter(|counts| !counts.is_held && counts.waiting > 0);
         let unread =
@@ -104,6 +104,7 @@ impl SubscriptionWatch {
         agent: &OperatorAgent<'_>,
         all: &[Counts],
         retries: &Retries,
+        time: &AvailableTime,
     ) -> Result<()> {
         let flow = &agent.shared.flow;
         let operator = &agent.operator;
@@ -117,11 +118,11 @@ impl SubscriptionWatch {
         self.missing.retain(|&mark| unread.iter().any(|source| source.mark == mark));
         let is_suspect = !self.missing.is_empty() || unread.iter().any(|source| source.is_due);
         let pause = if is_suspect { GRACE } else { ASK_AGAIN_AFTER };
-        if unread.is_empty() || self.asked_at.is_some_and(|at| flow.clock.monotonic() < at + pause) {
+        if unread.is_empty() || self.asked_at.is_some_and(|at| time.now() < at + pause) {
             return Ok(());
         }
         let missing = operator.find_unsubscribed(&flow.queue, &unread).await?;
-        self.asked_at = Some(flow.clock.monotonic());
+        self.asked_at = Some(time.now());
         let mut confirmed = std::mem::replace(&mut self.missing, missing);
         confirmed.retain(|mark| self.missing.contains(mark));
         if !confirmed.is_empty() {

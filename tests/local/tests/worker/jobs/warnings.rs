@@ -11,7 +11,7 @@ use einmal::store::queue::QueueName;
 use einmal::worker::Lanes;
 use einmal::{Context, DedupStore, Failure, FjallConfig, FjallStore, Scope, SledConfig, SledStore};
 use einmal_test_support::logs::TraceCapture;
-use einmal_testkit::ManualClock;
+use einmal_testkit::{Fault, ManualClock, Method};
 
 use crate::common::outbox::{RunningRelay, ScriptedDestination, Store, is_queue_empty, run_for, store};
 use crate::common::{MemoryDeadLetters, SECOND, config, settings, start};
@@ -22,6 +22,16 @@ const MINUTE: Duration = Duration::from_secs(60);
 async fn succeed(_: Context) -> Result<(), Failure> {
     Ok(())
 }
+
+#[derive(Clone, Copy, Debug)]
+enum Outage {
+    Down,
+    Hanging,
+    /// Reads succeed, as they do on a standby.
+    ReadOnly,
+}
+
+const OUTAGES: [Outage; 3] = [Outage::Down, Outage::Hanging, Outage::ReadOnly];
 
 struct Site {
     clock: ManualClock,
@@ -61,6 +71,20 @@ impl Site {
 
     async fn run_for(&self, time: Duration) {
         run_for(&self.clock, time).await;
+    }
+
+    async fn outage(&self, outage: Outage, time: Duration) {
+        let faults = self.store.faults();
+        match outage {
+            Outage::Down => faults.down(true),
+            Outage::Hanging => faults.seeded(1, 1.0, &[Fault::HangBefore]),
+            Outage::ReadOnly => {
+                (1..=2 * time.as_secs())
+                    .for_each(|nth| faults.at(Method::PurgeExpired, nth, Fault::ErrorBefore));
+            }
+        }
+        self.run_for(time).await;
+        faults.clear();
     }
 
     /// Returns the warnings that contain all of `parts`.
@@ -206,6 +230,58 @@ async fn job_that_becomes_due_between_two_workers_logs_nothing() {
     site.run_for(MINUTE).await;
     assert!(is_queue_empty(&site.store).await);
     site.assert_silent("jobs:gap");
+}
+
+/// The relay and the job worker are in other processes, and need a few seconds to reconnect.
+#[tokio::test]
+async fn work_that_arrives_just_before_a_store_outage_logs_nothing() {
+    for outage in OUTAGES {
+        let site = Site::new();
+        let _consumer = start(site.store.clone(), succeed, site.settings("calm-out"), config(Lanes::None));
+        let jobs = site.jobs("calm");
+        schedule(&jobs, "a", Duration::ZERO).await;
+        let worker = site.worker(&jobs);
+        site.run_for(SECOND).await;
+        worker.task.abort();
+        site.run_for(2 * MINUTE).await;
+
+        schedule(&jobs, "b", Duration::ZERO).await;
+        site.send("calm-out", Duration::ZERO).await;
+        site.outage(outage, 2 * MINUTE).await;
+        site.run_for(6 * SECOND).await;
+        let _holders = (site.worker(&jobs), site.relay("calm-out"));
+        site.run_for(MINUTE).await;
+        assert!(is_queue_empty(&site.store).await, "{outage:?}");
+        assert_eq!(site.warnings(&["calm", "is running for"]), [""; 0], "{outage:?}");
+    }
+}
+
+#[tokio::test]
+async fn store_outage_does_not_count_as_time_without_a_holder() {
+    for outage in OUTAGES {
+        let site = Site::new();
+        schedule(&site.jobs("absent"), "a", Duration::ZERO).await;
+        site.send("absent-out", Duration::ZERO).await;
+        let consumer = start(site.store.clone(), succeed, site.settings("absent-out"), config(Lanes::None));
+        let reported = || {
+            let reasons = consumer.worker.health().read().reasons.concat();
+            let is_logged = |parts| site.count(parts) > 0;
+            let no_relay = is_logged(&["absent-out", "no relay is running"]);
+            [
+                no_relay,
+                is_logged(&["jobs:absent", "if the queue was renamed"]),
+                reasons.contains("jobs:absent"),
+            ]
+        };
+        site.run_for(6 * SECOND).await;
+        site.outage(outage, 2 * MINUTE).await;
+        site.run_for(4 * SECOND).await;
+        assert_eq!(reported(), [false; 3], "{outage:?}");
+        site.run_for(20 * SECOND).await;
+        assert_eq!(reported(), [true, false, false], "{outage:?}");
+        site.run_for(50 * SECOND).await;
+        assert_eq!(reported(), [true; 3], "{outage:?}");
+    }
 }
 
 async fn assert_overdue_job_has_an_age(store: impl DedupStore + Clone, clock: &ManualClock) {
