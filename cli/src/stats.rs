@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use console::{Term, truncate_str};
-use einmal::__private::{EndpointReport, endpoints_of, ignoring_pause, sample_holders, stops_nothing};
+use einmal::__private::{
+    EndpointReport, StoppedConsumer, endpoints_of, ignoring_pause, sample_holders, stopped_consumers,
+    stops_nothing,
+};
 use einmal::Timestamp;
 use einmal::operator::{Overview, Pause, Projection, Queue, Redrive, Report, WorkerStatus};
 use serde::Serialize;
@@ -48,6 +51,7 @@ pub(crate) struct Workers {
     pub(crate) error: Option<String>,
     /// The webhooks in wait mode and the HTTP routes.
     endpoints: Vec<EndpointReport>,
+    stopped_consumers: Vec<StoppedConsumer>,
     #[serde(skip)]
     pub(crate) status: Option<WorkerStatus>,
 }
@@ -72,6 +76,7 @@ pub(crate) async fn workers(store: &Store) -> Workers {
             reports: Some(status.reports.clone()),
             error: (!status.is_live).then(|| NOT_LIVE.to_owned()),
             endpoints: endpoints_of(&status).to_vec(),
+            stopped_consumers: stopped_consumers(&status).to_vec(),
             status: Some(status),
         },
         Err(error) => unavailable(&text::error_chain(&error.into())),
@@ -138,8 +143,8 @@ impl Stats {
             }
         };
         let pauses = self.pauses.iter().map(describe_pause).collect();
-        let mut workers =
-            worker_table(self.workers.reports.as_deref().unwrap_or_default(), &self.pauses).lines();
+        let mut workers = worker_table(&self.workers, &self.pauses).lines();
+        workers.extend(self.workers.stopped_consumers.iter().map(describe_stop));
         workers.extend(self.workers.error.clone());
         if workers.is_empty() && self.workers.endpoints.is_empty() {
             workers.push("No worker is reporting.".to_owned());
@@ -175,6 +180,12 @@ pub(crate) fn describe_outage(destination: &str, error: &str) -> String {
     format!("The destination \"{destination}\" is down, so its messages wait: {error}")
 }
 
+/// The reason has its own line, because a table cell would cut off the remedy at its end.
+fn describe_stop(StoppedConsumer { scope, host, pid, reason, .. }: &StoppedConsumer) -> String {
+    let line = format!("The consumer of \"{scope}\" in {host}:{pid} has stopped: {reason}");
+    text::sanitize_with_limit(line.as_bytes(), usize::MAX)
+}
+
 fn age(seconds: Option<f64>) -> String {
     seconds
         .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
@@ -204,7 +215,7 @@ fn worker_state(report: &Report, is_scope_paused: bool) -> &'static str {
     }
 }
 
-fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
+fn worker_table(workers: &Workers, pauses: &[Pause]) -> Table<12> {
     let cells = |report: &Report| {
         // The workers of one queue all report its depth, so their lags must not be added up.
         let shared = if report.lag_is_shared { " (shared)" } else { "" };
@@ -226,6 +237,11 @@ fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
             report.troubles.join("; "),
         ]
     };
+    let stopped_cells = |StoppedConsumer { scope, host, pid, .. }: &StoppedConsumer| {
+        let mut cells =
+            [scope.as_str().to_owned(), format!("{host}:{pid}"), "stopped".to_owned()].into_iter();
+        std::array::from_fn(|_| cells.next().unwrap_or_default())
+    };
     let headings = [
         "SCOPE",
         "WORKER",
@@ -240,7 +256,8 @@ fn worker_table(reports: &[Report], pauses: &[Pause]) -> Table<12> {
         "DEAD-LETTERED",
         "HEALTH ISSUES",
     ];
-    Table::new(headings, reports.iter().map(cells))
+    let running = workers.reports.iter().flatten().map(cells);
+    Table::new(headings, workers.stopped_consumers.iter().map(stopped_cells).chain(running))
 }
 
 fn endpoint_table(status: &WorkerStatus, pauses: &[Pause]) -> Table<7> {

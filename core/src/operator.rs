@@ -67,6 +67,7 @@ mod search;
 mod selection;
 mod spelling;
 pub(crate) mod steps;
+pub(crate) mod stopped;
 mod text;
 #[cfg(feature = "time")]
 pub mod time;

@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use einmal::__private::Deployment;
 use einmal::jobs::{Job, Jobs};
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
-use einmal::worker::CircuitBreaker;
-use einmal::{Context, Failure, MemoryStore, Scope, Timestamp};
+use einmal::worker::{CircuitBreaker, Worker, WorkerConfig};
+use einmal::{Context, Failure, Idempotent, MemoryStore, Scope, Settings, Timestamp};
 use einmal_admin::Admin;
 use einmal_services::wait::until_async;
-use einmal_testkit::ManualClock;
+use einmal_testkit::{ManualClock, manual_source};
 
 use crate::fixture::{Fixture, NAME, TOKEN, as_reader, confirm, get, post, send};
 
@@ -84,6 +85,25 @@ async fn routes_show_their_error_and_that_they_ignore_a_pause() {
     assert_eq!(confirm(&router, path, "").await.status, 303);
     let page = send(&router, get("/overview?wait=1"), "").await.text;
     assert!(page.contains("is only partly paused") && page.contains("&lt;i&gt;the bank is down"), "{page}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_consumer_keeps_its_row_and_raises_an_alert() {
+    let store = MemoryStore::default();
+    let settings = Settings::new(Scope::new("ledger").unwrap()).store_dead_letters();
+    let consumer = Idempotent::new(store.clone(), |_: Context| async { Ok::<_, Failure>(()) }, settings);
+    let worker = Worker::new(&consumer.unwrap(), WorkerConfig::default()).unwrap();
+    let (_broker, source) = manual_source();
+    let find_hazard = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        Deployment::new(&worker).stop("<i>reset the offsets".to_owned(), true);
+    };
+    tokio::join!(worker.run(source, Default::default()), find_hazard).0.unwrap_err();
+
+    let page = send(&router(Operator::new(store)), get("/overview?wait=1"), "").await.text;
+    let alert = page.split(r#"data-alert="stopped""#).nth(1).and_then(|rest| rest.split("</p>").next());
+    assert!(alert.is_some_and(|alert| alert.contains("&lt;i&gt;reset the offsets")), "{page}");
+    assert!(page.contains(">stopped</span>") && !page.contains("HTTP endpoints"), "{page}");
 }
 
 #[tokio::test(start_paused = true)]

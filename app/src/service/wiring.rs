@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use einmal::__private::IssueKind;
+use einmal::__private::{IssueKind, StoreUsers};
 use einmal::outbox::Outbox;
 use einmal::relay::Outgoing;
 use einmal::store::LocalState;
@@ -176,7 +176,9 @@ impl Wiring {
         self.health.push(PartHealth::new(&name, health.clone(), Role::Consumer));
         let stop = self.stop.clone();
         let must_keep_running = Arc::clone(&self.must_keep_running);
+        let maintenance = StoreUsers(&self.local).keep_maintenance();
         self.add_part(name.clone(), async move {
+            let _maintenance = maintenance;
             let result = run.await;
             if result.is_err() && stops_alone(&health, must_keep_running.load(Ordering::Relaxed)) {
                 stop.cancelled().await;

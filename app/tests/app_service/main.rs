@@ -37,6 +37,7 @@ mod shared_routes;
 mod skip_rate;
 mod sms_deadline;
 mod steps;
+mod stopped;
 mod traces;
 mod unusable;
 mod volume;

@@ -19,7 +19,7 @@ use crate::common::{Running, forward, get, jobs_with, listener};
 use crate::own_loop::PausedClock;
 
 /// A broker that is unreachable at first.
-struct Broker;
+pub(crate) struct Broker;
 
 impl Adapter for Broker {
     type Letters = ();

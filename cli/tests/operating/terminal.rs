@@ -21,6 +21,8 @@ mod reruns;
 mod retries;
 mod split_events;
 mod steps;
+#[cfg(feature = "serve")]
+mod stopped;
 mod stores;
 #[cfg(feature = "serve")]
 mod waiting;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::erase::Redaction;
 use super::grouping::Pattern;
 use super::workers::{HOST, MAX_REPORT_AGE};
-use super::{Obstacle, Operator, Result, WorkerStatus};
+use super::{Obstacle, Operator, Result, WorkerStatus, stopped};
 use crate::flow::Flow;
 use crate::idempotent::Idempotent;
 use crate::idempotent::erased::ErasedIdempotent;
@@ -95,9 +95,10 @@ impl Operator {
             let mentions =
                 |endpoint: &&EndpointReport| endpoint.issues.iter().any(|text| redaction.is_in_text(text));
             let found = row.value.iter().flat_map(|report| &report.endpoints).find(mentions);
-            let Some(EndpointReport { host, pid, .. }) = found else { continue };
+            let Some(EndpointReport { kind, host, pid, .. }) = found else { continue };
             if row.age < MAX_REPORT_AGE {
-                redaction.leave(format!("HTTP endpoint in {host}:{pid}"), Obstacle::Worker);
+                let holder = if kind == stopped::KIND { stopped::KIND } else { "HTTP endpoint" };
+                redaction.leave(format!("{holder} in {host}:{pid}"), Obstacle::Worker);
             } else if redaction.count_log_entry() {
                 REPORTS.remove(&self.store, &[row.number]).await?;
             }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::erase::Redaction;
 use super::history::Increment;
 use super::queues::waits::Reason;
+use super::stopped::{self, StoppedConsumer};
 use super::{Obstacle, Operator, Result, RetryCounts};
 use crate::claim::Token;
 use crate::clock::Timestamp;
@@ -137,6 +138,9 @@ pub struct WorkerStatus {
     /// Outside a `Service`, they report only once their process has used the store.
     #[serde(skip)]
     pub(super) endpoints: Vec<EndpointReport>,
+    /// The consumers that have stopped at a hazard, sorted by scope. They too are missing unless the status is live.
+    #[serde(skip)]
+    pub(super) stopped: Vec<StoppedConsumer>,
 }
 
 /// Returns the last report of each worker, unless it has reached `max_age`.
@@ -222,7 +226,12 @@ impl Operator {
     /// When the store can't be read.
     pub async fn worker_status(&self) -> Result<WorkerStatus> {
         if !self.has_queue() {
-            return Ok(WorkerStatus { reports: Vec::new(), is_live: true, endpoints: Vec::new() });
+            return Ok(WorkerStatus {
+                reports: Vec::new(),
+                is_live: true,
+                endpoints: Vec::new(),
+                stopped: Vec::new(),
+            });
         }
         let request_age = self.request_reports().await?;
         let mut reports = if let Some(age) = request_age {
@@ -239,8 +248,10 @@ impl Operator {
             report.reader = None;
             report.key_lifetime = None;
         }
-        let endpoints = if request_age.is_some() { self.endpoint_reports().await? } else { Vec::new() };
-        Ok(WorkerStatus { reports, is_live: request_age.is_some(), endpoints })
+        let mut endpoints = if request_age.is_some() { self.endpoint_reports().await? } else { Vec::new() };
+        let stopped =
+            endpoints.extract_if(.., |report| report.kind == stopped::KIND).map(Into::into).collect();
+        Ok(WorkerStatus { reports, is_live: request_age.is_some(), endpoints, stopped })
     }
 
     /// Stores a request if one is needed. Returns the age of the oldest valid request, if there is any.

@@ -39,6 +39,13 @@ impl StoreUsers<'_> {
         self.0.0.maintenance.start(self.0);
     }
 
+    /// Lets the maintenance outlive the store's current users until the result is dropped, so that it can report a
+    /// consumer that has stopped.
+    #[must_use]
+    pub fn keep_maintenance(&self) -> Box<dyn Send> {
+        Box::new(self.0.0.maintenance.handles())
+    }
+
     /// Returns the error of the store's last maintenance, if only a restart helps. The modes `Observe` and `Off` work
     /// without a store.
     #[must_use]

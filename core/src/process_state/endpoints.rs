@@ -1,7 +1,8 @@
 //! The health of the handlers that run while an HTTP client waits, and their reports to operators.
 //!
 //! An endpoint has no loop of its own, so the store's maintenance updates its health and writes its report. The reports
-//! have their own table, because every row of `einmal:reports` stands for a worker.
+//! have their own table, because every row of `einmal:reports` stands for a running worker. They include the
+//! [consumers that have stopped](crate::operator::stopped).
 
 mod failures;
 
@@ -13,7 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::failures::{Failure, Failures};
-use super::TrackedStore;
+use super::{LocalState, TrackedStore};
 use crate::error::{ErrorChain, StoreError};
 use crate::health::{HealthCell, HealthGauges, IssueKind};
 use crate::message::id::{DedupKey, Scope};
@@ -97,7 +98,7 @@ impl Endpoint {
             failures: Default::default(),
             running: Default::default(),
         });
-        let mut registered = lock(&endpoint.store.local.0.endpoints.0);
+        let mut registered = lock(&endpoint.store.local.0.endpoints.running);
         registered.retain(|other| other.strong_count() > 0);
         registered.push(Arc::downgrade(&endpoint));
         drop(registered);
@@ -186,18 +187,33 @@ impl Endpoint {
 
 /// The endpoints on one store in this process.
 #[derive(Default)]
-pub(super) struct Endpoints(Mutex<Vec<Weak<Endpoint>>>);
+pub(super) struct Endpoints {
+    running: Mutex<Vec<Weak<Endpoint>>>,
+    stopped_consumers: Mutex<Vec<EndpointReport>>,
+}
+
+impl LocalState {
+    pub(crate) fn add_stopped_consumer(&self, report: EndpointReport) {
+        lock(&self.0.endpoints.stopped_consumers).push(report);
+    }
+
+    pub(crate) fn remove_stopped_consumers(&self, scope: &Scope) {
+        lock(&self.0.endpoints.stopped_consumers).retain(|report| report.scope != *scope);
+    }
+}
 
 impl Endpoints {
     /// Updates the health and the gauges of all endpoints, and returns their reports.
     pub(super) fn update(&self) -> Vec<EndpointReport> {
-        let endpoints: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
+        let endpoints: Vec<_> = lock(&self.running).iter().filter_map(Weak::upgrade).collect();
         let update = |endpoint: &Arc<Endpoint>| {
             endpoint.update_health(&mut lock(&endpoint.failures));
             lock(&endpoint.gauges).update();
             endpoint.report()
         };
-        endpoints.iter().map(update).collect()
+        let mut reports: Vec<_> = endpoints.iter().map(update).collect();
+        reports.extend_from_slice(&lock(&self.stopped_consumers));
+        reports
     }
 }
 

@@ -63,6 +63,10 @@ impl Maintenance {
         handles.push(Arc::downgrade(handle));
     }
 
+    pub(super) fn handles(&self) -> Vec<Arc<TrackedStore>> {
+        self.lock().handles.iter().filter_map(Weak::upgrade).collect()
+    }
+
     /// Returns whether any user of the store is in `Enforce` mode.
     pub(super) fn is_enforced(&self) -> bool {
         let handles = self.lock().handles.clone();
@@ -101,13 +105,12 @@ impl Drop for MaintenanceTask {
 impl MaintenanceTask {
     /// Returns a live handle to the store, preferably a handle whose mode is not `Off`.
     fn handle(&self) -> Option<Arc<TrackedStore>> {
-        let handles: Vec<_> = self.0.0.maintenance.lock().handles.iter().filter_map(Weak::upgrade).collect();
+        let handles = self.0.0.maintenance.handles();
         handles.iter().find(|handle| handle.mode.get().uses_store()).or(handles.first()).cloned()
     }
 
     fn retentions(&self) -> impl Iterator<Item = Duration> {
-        let handles: Vec<_> = self.0.0.maintenance.lock().handles.iter().filter_map(Weak::upgrade).collect();
-        handles.into_iter().map(|handle| handle.retention)
+        self.0.0.maintenance.handles().into_iter().map(|handle| handle.retention)
     }
 
     fn throttle(&self) -> &Throttle {

@@ -11,7 +11,7 @@
 //! | `einmal:logouts` | the hash of a session of the admin page that a logout has ended | JSON |
 //! | `einmal:watchers` | a request for worker reports | JSON `null` |
 //! | `einmal:reports` | the status of one worker | JSON |
-//! | `einmal:endpoints` | the status of the webhooks in wait mode and the HTTP routes of one process | JSON |
+//! | `einmal:endpoints` | the status of the webhooks in wait mode, the HTTP routes and the stopped consumers of one process | JSON |
 //! | `einmal:deliveries` | the messages that one relay is delivering to one destination | JSON |
 //! | `einmal:held-jobs` | the consumers for which the due jobs of one worker wait | JSON |
 //! | `einmal:checkpoints` | a broker's counters, from which a worker derives the discarded messages | JSON |

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal::__private::stops_nothing;
+use einmal::__private::{stopped_consumers, stops_nothing};
 use einmal::Timestamp;
 use einmal::operator::{Pause, Queue, Redrive, RedriveState, WorkerStatus, error_heading};
 use maud::{Html, html};
@@ -12,7 +12,7 @@ use super::workers::by_scope;
 use crate::context::RequestContext;
 use crate::pages::queues::{dead_letter_count, is_unattended};
 use crate::params::Params;
-use crate::text::{count, number, relative_time, short_text};
+use crate::text::{count, long_text, number, relative_time, short_text};
 
 /// How long after its start the result of the last redrive is shown, if it succeeded and if it did not.
 const SUCCESS_SHOWN_FOR: Duration = Duration::from_secs(3_600);
@@ -52,7 +52,13 @@ pub(super) fn pauses(
 }
 
 pub(super) fn workers(status: &WorkerStatus, now: Timestamp) -> Html {
+    let stopped = stopped_consumers(status).chunk_by(|a, b| a.scope == b.scope).filter_map(<[_]>::first);
     html! {
+        @for consumer in stopped {
+            .notice.bad data-alert="stopped" {
+                p { strong { "A consumer of " (short_text(consumer.scope.as_str())) " has stopped:" } " " (long_text(&consumer.reason)) }
+            }
+        }
         @for (scope, reports) in by_scope(&status.reports) {
             @if let Some(retries) = reports.iter().find_map(|one| one.retries.as_ref()) {
                 .notice.warn data-alert="retrying" {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use einmal::__private::{StoppedConsumer, stopped_consumers};
 use einmal::Scope;
 use einmal::operator::{Pause, Queue, Report, WorkerStatus};
 use maud::{Html, html};
@@ -59,13 +60,24 @@ pub(super) fn render(
             },
         ]
     });
+    let stopped = stopped_consumers(status).iter().map(|StoppedConsumer { scope, host, pid, .. }| {
+        [
+            html! { (short_text(scope.as_str())) small { (short_text(host)) ", pid " (pid) } },
+            badge("bad", "stopped"),
+            cell("–"),
+            cell("–"),
+            cell("–"),
+            cell(number(dead_letters(scope))),
+            html! {},
+        ]
+    });
     let workers = status.reports.iter().map(|report| worker_row(report, is_paused(&report.scope)));
     let if_empty = match status.is_live {
         true => "No worker is running. A redrive waits until a worker for its scope starts.",
         false => "No worker has processed a message recently.",
     };
     html! {
-        (table(SCOPE_HEADINGS, scopes, if_empty))
+        (table(SCOPE_HEADINGS, stopped.chain(scopes), if_empty))
         @if !status.is_live {
             p.quiet { "The connection to the store is read-only, so idle workers are missing, and numbers can be a minute old." }
         }
