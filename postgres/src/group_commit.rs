@@ -5,12 +5,15 @@
 //!
 //! A caller that arrives when no call is in flight makes the call in its own task. If that caller is dropped, the
 //! call continues in a spawned task.
+//!
+//! A caller's [`required_server`] goes with its items into whichever task sends them.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::mem;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use einmal::__private::{ServerId, on_server, required_server};
 use einmal::{DedupKey, StoreError};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
@@ -21,8 +24,12 @@ use crate::store::StoreInner;
 
 type Responses<T> = Vec<Result<<T as BatchItem>::Response, StoreError>>;
 
-/// The items of one call, and each caller's item count and response channel.
-type Call<T> = (Vec<T>, Vec<(usize, oneshot::Sender<Responses<T>>)>);
+struct Call<T: BatchItem> {
+    items: Vec<T>,
+    server: Option<ServerId>,
+    /// Each caller's item count and response channel.
+    callers: Vec<(usize, oneshot::Sender<Responses<T>>)>,
+}
 
 /// Batches one kind of request, such as claims, for one store.
 pub(crate) struct GroupCommit<T: BatchItem> {
@@ -40,6 +47,7 @@ struct CallQueue<T: BatchItem> {
 /// The items of one caller that have not been sent yet.
 struct WaitingCaller<T: BatchItem> {
     items: Vec<T>,
+    server: Option<ServerId>,
     response: oneshot::Sender<Responses<T>>,
 }
 
@@ -68,9 +76,10 @@ impl<T: BatchItem> GroupCommit<T> {
         select: fn(&StoreInner) -> &Self,
         items: Vec<T>,
     ) -> Responses<T> {
+        let server = required_server();
         if select(store).try_begin_inline() {
             let inner = Arc::clone(store);
-            let call = Box::pin(async move { batch::run(&inner, items).await });
+            let call = Box::pin(async move { on_server(server, batch::run(&inner, items)).await });
             let slot = CallSlot { store: Arc::clone(store), select, released: false };
             let mut inline = InlineCall { slot: Some(slot), call: Some(call) };
             let responses = match &mut inline.call {
@@ -84,7 +93,7 @@ impl<T: BatchItem> GroupCommit<T> {
         let (response, responses) = oneshot::channel();
         let starts_call = {
             let mut state = select(store).lock();
-            state.waiting.push_back(WaitingCaller { items, response });
+            state.waiting.push_back(WaitingCaller { items, server, response });
             let starts_call = state.in_flight < select(store).max_in_flight;
             if starts_call {
                 state.in_flight += 1;
@@ -113,8 +122,8 @@ impl<T: BatchItem> GroupCommit<T> {
 
     /// Sends the waiting items until none are left.
     async fn send_waiting(mut slot: CallSlot<T>) {
-        while let Some((items, callers)) = slot.next() {
-            let mut responses = batch::run(&slot.store, items).await.into_iter();
+        while let Some(Call { items, server, callers }) = slot.next() {
+            let mut responses = on_server(server, batch::run(&slot.store, items)).await.into_iter();
             for (count, caller) in callers {
                 // A caller that was dropped needs no response.
                 let _ = caller.send(responses.by_ref().take(count).collect());
@@ -207,18 +216,22 @@ impl<T: BatchItem> CallQueue<T> {
     }
 
     /// Takes the waiting items for the next call. Two callers with the same key never share a call, because each
-    /// would have to wait for the other's response.
+    /// would have to wait for the other's response. Neither do callers that require different servers.
     fn take(&mut self) -> Option<Call<T>> {
         if self.release_if_empty() {
             return None;
         }
+        let server = self.waiting.front().and_then(|first| first.server);
         let mut items: Vec<T> = Vec::new();
         let mut callers: Vec<_> = Vec::new();
         let mut keys: HashSet<DedupKey> = HashSet::new();
         let mut groups = 0;
         for mut caller in mem::take(&mut self.waiting) {
             let too_many = !items.is_empty() && items.len() + caller.items.len() > MAX_ITEMS;
-            if too_many || caller.items.iter().any(|item| keys.contains(item.key())) {
+            if too_many
+                || caller.server != server
+                || caller.items.iter().any(|item| keys.contains(item.key()))
+            {
                 self.waiting.push_back(caller);
                 continue;
             }
@@ -237,6 +250,6 @@ impl<T: BatchItem> CallQueue<T> {
             callers.push((caller.items.len(), caller.response));
             items.append(&mut caller.items);
         }
-        Some((items, callers))
+        Some(Call { items, server, callers })
     }
 }

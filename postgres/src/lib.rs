@@ -128,6 +128,7 @@ mod record;
 mod schema;
 mod sequences;
 mod server;
+mod server_guard;
 mod session;
 mod settle;
 mod shared_tx;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use deadpool::Runtime;
 use deadpool::managed::{self, PoolError, QueueMode, TimeoutType};
-use einmal::__private::may_call_server;
+use einmal::__private::{may_call_server, required_server};
 use einmal::StoreErrorKind;
 use einmal::worker::HealthCell;
 use futures_util::FutureExt;
@@ -27,7 +27,8 @@ use crate::error::{CallError, Cause, classify, error_chain};
 use crate::isolation::Isolation;
 use crate::pipeline::{ReadyStatement, pipeline};
 use crate::sequences::{self, Sequences};
-use crate::server::{self, CurrentServer};
+use crate::server::{self, CurrentServer, ServerInfo};
+use crate::server_guard::{self, ServerGuard};
 use crate::session::{ConnectContext, Manager, PooledSession};
 use crate::silence::{self, spawn_cleanup};
 
@@ -55,6 +56,7 @@ pub(crate) struct Connections {
     pub(crate) plain_text: Option<PlainText>,
     pub(crate) isolation: Isolation,
     pub(crate) current_server: CurrentServer,
+    server_guard: ServerGuard,
     /// The check of the schema's SQL sequences. It is `None` until the schema is known to exist.
     pub(crate) sequences: Option<Arc<Sequences>>,
     /// Set if the store connected with `allow_read_only`, and can't write.
@@ -118,6 +120,7 @@ impl Connections {
             plain_text: config.plain_text,
             isolation: config.isolation,
             current_server,
+            server_guard: ServerGuard::new(&config.names),
             sequences: None,
             read_only_reason: None,
             has_met_silence: Arc::default(),
@@ -145,9 +148,7 @@ impl Connections {
             client = Box::pin(Arc::clone(sequences).check(client, self.timeout + GRACE)).await?;
         }
         if !may_call_server(&client.server.identity) {
-            return Err(CallError::unavailable(
-                "the server has restarted or failed over since this call was prepared",
-            ));
+            return Err(server_guard::other_server());
         }
         Ok(client)
     }
@@ -265,9 +266,33 @@ impl Connections {
     /// Runs one statement on a connection from the store's pool.
     pub(crate) async fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>, CallError> {
         let client = self.for_call().await?;
-        let response = self.query_on(&client, sql, params).await;
+        let response = if self.pooler && required_server().is_some() {
+            Box::pin(self.query_guarded(&client, sql, params)).await
+        } else {
+            self.query_on(&client, sql, params).await
+        };
         return_to_pool(ScopeGuard::into_inner(client), &response);
         response
+    }
+
+    /// Runs one statement only if `client` still leads to the server that [`for_store`](Self::for_store) has accepted.
+    async fn query_guarded(
+        &self,
+        client: &PooledSession,
+        sql: &str,
+        params: &[Param<'_>],
+    ) -> Result<Vec<Row>, CallError> {
+        let identity = &*client.server.identity;
+        let params = [params, &[(&identity, Type::TEXT)]].concat();
+        match self.query_on(client, &self.server_guard.add_to(sql, params.len()), &params).await {
+            Err(failure) if server_guard::is_refusal(&failure) => {
+                // The caller must know the new server before it tries again.
+                let server = self.with_timeout(pin!(ServerInfo::read(client))).await?;
+                self.current_server.set(&server.identity);
+                Err(server_guard::other_server())
+            }
+            response => response,
+        }
     }
 
     /// Like [`query`](Self::query), but returns the number of rows written. It must not be used behind a pooler.

@@ -143,7 +143,7 @@ fn placeholders(first: usize, last: usize) -> String {
 /// The fix for a queue statement that lacks a privilege. It must not be given for a statement in a handler's
 /// transaction, because the handler may have switched to a tenant's role, which could then read every tenant's payloads.
 pub(crate) const GRANT_REMEDY: &str = "for the queue, GRANT the role SELECT, INSERT, UPDATE and DELETE on the tables \
-    `queue_…`, USAGE on their schema and sequence, and EXECUTE on the schema's functions";
+    `queue_…`, USAGE on their schema, USAGE and UPDATE on their sequence, and EXECUTE on the schema's functions";
 
 /// Appends [`GRANT_REMEDY`] if the role lacks a privilege.
 pub(crate) fn with_remedy(failure: CallError) -> CallError {

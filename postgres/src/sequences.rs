@@ -3,8 +3,11 @@
 //! Logical replication copies rows but not sequences. After a switch to the subscriber, new queue entries would sort
 //! before waiting ones or collide with them, records would go uncounted, and fencing tokens could decrease. So the
 //! store checks the sequences at startup, and whenever it reaches another server, before it uses the connection for
-//! anything else.
+//! anything else. The same check [advances the queue's numbers](advance) beyond any that the server has lost.
 
+mod advance;
+
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -30,6 +33,8 @@ const RECHECK_UNREPAIRED: Duration = Duration::from_secs(5);
 /// transaction.
 const SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     SET LOCAL statement_timeout = '5min'; SET LOCAL lock_timeout = '10s'; SET LOCAL enable_seqscan = on";
+/// Makes the processes change the sequences one at a time, so that none sets a value that it has read too early.
+const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('@@sequences'))";
 
 struct Sequence {
     name: &'static str,
@@ -90,11 +95,14 @@ pub(crate) struct Sequences {
     /// Held while a check runs.
     running: Arc<tokio::sync::Mutex<()>>,
     state: Mutex<CheckState>,
+    has_warned_of_denial: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct CheckState {
     checked_server: Option<Arc<str>>,
+    /// Whether that server was read-only, so that the queue's numbers are still to be advanced.
+    is_advance_pending: bool,
     recheck_at: Option<Instant>,
     /// The sequences that this role may not repair, each with an explanation.
     unrepaired: Vec<(&'static str, String)>,
@@ -108,6 +116,7 @@ impl Sequences {
             health,
             running: Arc::default(),
             state: Mutex::default(),
+            has_warned_of_denial: AtomicBool::new(false),
         }
     }
 
@@ -127,6 +136,8 @@ impl Sequences {
     pub(crate) fn is_check_due(&self, client: &PooledSession) -> bool {
         let state = self.state();
         state.checked_server.as_ref() != Some(&client.server.identity)
+            // A standby keeps its identity when it is promoted.
+            || state.is_advance_pending
             || state.recheck_at.is_some_and(|at| at <= Instant::now())
     }
 
@@ -169,12 +180,14 @@ impl Sequences {
             self.current_server.set(&client.server.identity);
         }
         let checked_server = Some(Arc::clone(&client.server.identity));
-        let is_known_good = {
-            let state = self.state();
-            state.checked_server == checked_server && state.unrepaired.is_empty()
-        };
+        let is_known = self.state().checked_server == checked_server;
+        let is_known_good = is_known && self.state().unrepaired.is_empty();
+        let is_advance_due = !is_known || self.state().is_advance_pending;
         let unrepaired =
             if is_known_good { Vec::new() } else { self.repair_all(client).await.map_err(classify)? };
+        // An earlier advance would hide from the repair that the sequences were not copied.
+        let is_advance_pending =
+            is_advance_due && !self.advance_queue_numbers(client).await.map_err(classify)?;
         let recheck_after = if unrepaired.is_empty() {
             self.health.issue(IssueKind::PostgresSequences).clear();
             pooler.then_some(RECHECK_BEHIND_POOLER)
@@ -184,7 +197,7 @@ impl Sequences {
             Some(RECHECK_UNREPAIRED)
         };
         let recheck_at = recheck_after.map(|delay| Instant::now() + delay);
-        *self.state() = CheckState { checked_server, recheck_at, unrepaired };
+        *self.state() = CheckState { checked_server, is_advance_pending, recheck_at, unrepaired };
         Ok(())
     }
 
@@ -216,7 +229,7 @@ impl Sequences {
             is_suspect = true;
             // The target is read again under the lock, because another process may have repaired the sequence.
             let repair = format!(
-                "{SETTINGS}; SELECT pg_advisory_xact_lock(hashtext('@@sequences')); {lock}
+                "{SETTINGS}; {LOCK}; {lock}
                 SELECT setval('@@{name}', target.value) FROM ({target}) target (value)"
             );
             let sequence = self.config.names.render(&format!("@@{name}"));

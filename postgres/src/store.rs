@@ -280,7 +280,8 @@ impl PostgresStore {
     /// Connects, and checks that the schema has the right version and all migrations.
     ///
     /// This does not change the schema: see [`migrate`](crate::migrate). A sequence that is behind its tables, as after
-    /// a switch by logical replication, is advanced.
+    /// a switch by logical replication, is advanced, and so is the sequence of the queue's numbers, which follows the
+    /// server's clock.
     ///
     /// # Errors
     /// Fails if the server is unreachable, or if the schema is missing, lacks a migration or is too new.

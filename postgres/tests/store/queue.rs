@@ -1,7 +1,7 @@
 //! Queue tests that are specific to PostgreSQL: user transactions, privileges, query plans and concurrent relays.
 
 mod conformance;
-mod in_order;
+pub(crate) mod in_order;
 mod plans;
 pub(crate) mod pools;
 mod relays;

@@ -16,3 +16,10 @@ pub(crate) fn cluster(test: &str) -> Option<(TempDir, Cluster)> {
     }
     Some((dir, cluster?))
 }
+
+/// Creates a standby of `primary` without starting it, so that it lacks all later writes.
+pub(crate) fn standby(primary: &Cluster) -> (TempDir, Cluster) {
+    let dir = einmal_services::server_folder().unwrap();
+    let standby = primary.standby(dir.path()).unwrap();
+    (dir, standby)
+}

@@ -13,7 +13,7 @@ use einmal_postgres::PostgresStore;
 use super::{HOLDER, LEASE, entry, name};
 use crate::common::{Schema, request, until_row};
 
-fn handover(kind: HandoverKind, order: u64, id: &str) -> Handover {
+pub(crate) fn handover(kind: HandoverKind, order: u64, id: &str) -> Handover {
     let request =
         AcceptRequest { key: request(id).key, fingerprint: None, failed_in: None, entry: entry(order, id) };
     let delay = if kind == Retry { Duration::ZERO } else { LEASE };

@@ -120,7 +120,7 @@ async fn idle_relay_makes_one_query_per_poll_for_all_its_queues() {
         () = until_async("four polls", WAIT_TIMEOUT, async || count("queue_hold") >= 4) => {}
     }
     // Each query ends with a Sync message. Behind a pooler, the store also checks periodically which server it reaches.
-    assert_eq!(count("S\0\0\0\x04"), count("queue_hold") + count("pg_postmaster_start_time"));
+    assert_eq!(count("S\0\0\0\x04"), count("queue_hold") + count("default_transaction_isolation"));
 }
 
 #[tokio::test]

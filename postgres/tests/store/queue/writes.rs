@@ -146,7 +146,8 @@ async fn queue_counts_of_closed_connections_are_merged() {
     let counts = async || store.look().await.unwrap().pop().map(|counts| (counts.waiting, counts.bytes));
     assert_eq!([counts().await, counts().await], [Some((40, 120)); 2]);
     assert_eq!(schema.client().await.execute(&schema.sql("TABLE @.queue_counts"), &[]).await.unwrap(), 1);
-    schema.run("DELETE FROM @.queue_ready WHERE number > 1; SELECT @.queue_recount()").await;
+    schema.run("DELETE FROM @.queue_ready WHERE number > (SELECT min(number) FROM @.queue_ready)").await;
+    schema.run("SELECT @.queue_recount()").await;
     assert_eq!(counts().await, Some((1, 3)));
 }
 
