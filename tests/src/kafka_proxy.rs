@@ -37,6 +37,7 @@ struct Rules {
     added_broker: Option<u16>,
     loses_topic_metadata: bool,
     spares_members: bool,
+    hides_topic_ids: bool,
 }
 
 /// The state that all connections of one proxy share.
@@ -135,6 +136,12 @@ impl KafkaProxy {
     /// Lists a second broker, at this port of the same host, before the real one. Replaces the previous rule.
     pub fn add_broker(&self, port: u16) {
         self.state.rules.send_replace(Rules { added_broker: Some(port), ..Rules::default() });
+    }
+
+    /// Offers new connections only the versions of requests that have no topic IDs, as Event Hubs does. Replaces the
+    /// previous rule.
+    pub fn hide_topic_ids(&self) {
+        self.state.rules.send_replace(Rules { hides_topic_ids: true, ..Rules::default() });
     }
 
     /// Also discards the metadata that lists any topic.
@@ -271,6 +278,9 @@ impl KafkaHook {
             let list = [&[3, 0, 0, 0, 99], host, &i32::from(port).to_be_bytes(), &[0, 0]].concat();
             frame.splice(13..14, list);
         }
+        if api == Api::ApiVersion as i16 && self.state.rules.borrow().hides_topic_ids {
+            limit_to_versions_without_topic_ids(frame)?;
+        }
         self.forward(api, frame)
     }
 
@@ -299,6 +309,21 @@ impl KafkaHook {
         }
         Some(())
     }
+}
+
+/// The error code of an `ApiVersions` response is followed by the list's length plus one. Each entry has the API key,
+/// the lowest and the highest version, and no tags.
+fn limit_to_versions_without_topic_ids(frame: &mut [u8]) -> Option<()> {
+    let limits = [(Api::Metadata, 9_i16), (Api::Fetch, 12), (Api::OffsetCommit, 8), (Api::OffsetFetch, 7)];
+    let count = usize::from(*frame.get(10)?).saturating_sub(1);
+    let (entries, _) = frame.get_mut(11..)?.as_chunks_mut::<7>();
+    for [key_high, key_low, _, _, high, low, _] in entries.iter_mut().take(count) {
+        let key = i16::from_be_bytes([*key_high, *key_low]);
+        if let Some((_, max)) = limits.iter().find(|(api, _)| *api as i16 == key) {
+            [*high, *low] = max.to_be_bytes();
+        }
+    }
+    Some(())
 }
 
 fn field<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {

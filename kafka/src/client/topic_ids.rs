@@ -150,6 +150,25 @@ mod tests {
     }
 
     #[test]
+    fn metadata_of_0_3_0_is_read_whole() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released/data/0.3.0/kafka-metadata.txt");
+        let mut rereading = Vec::new();
+        for line in std::fs::read_to_string(path).unwrap().lines() {
+            let [kind, offset, metadata] = Vec::from_iter(line.split(' '))[..] else { panic!("{line}") };
+            let cluster = metadata.split(':').nth(2).map(str::to_owned);
+            let mut ids = TopicIds { cluster, ..TopicIds::new(false) };
+            let OwnCommit { record, topic_id } = ids.read(metadata).unwrap();
+            ids.observe("t", topic_id.unwrap());
+            assert_eq!(ids.metadata("t", record).unwrap(), metadata);
+            if let Some(earliest) = record.unwrap().earliest_reread() {
+                assert_eq!(earliest.to_string(), offset);
+                rereading.push(kind.to_owned());
+            }
+        }
+        assert_eq!(rereading, ["postgres-inbox"]);
+    }
+
+    #[test]
     fn only_an_offset_of_a_deleted_topic_in_the_same_cluster_is_discarded() {
         let mut ids = TopicIds { cluster: Some("c".to_owned()), ..TopicIds::new(false) };
         assert!(!ids.observe("t", "old") && !ids.observe("t", "old"));

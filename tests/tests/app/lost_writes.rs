@@ -2,6 +2,9 @@
 
 mod correct;
 mod failovers;
+mod gaps;
+mod new_processes;
 mod program;
 mod restores;
 mod site;
+mod steps;

@@ -8,12 +8,12 @@ use einmal_test_support::service::TIMEOUT;
 use einmal_tests::kafka::options;
 use rdkafka::admin::NewPartitions;
 use rdkafka::consumer::{BaseConsumer, Consumer};
-use sqlx::{Connection, PgConnection};
+use sqlx::Connection;
 
-use super::program::{Kind, Program, runs};
+use super::program::{Event, Kind, Program, runs};
 use super::site::{Site, event, send};
 
-const REREADS: &str = "is read again";
+const CHECKS: &str = "the store has a new server";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_and_switchover_reread_only_duplicates() {
@@ -22,15 +22,14 @@ async fn restart_and_switchover_reread_only_duplicates() {
     send(&site.topic, &[event(Kind::Ignored, 0, 1000)]);
     site.pay(0..30);
     site.until_committed();
-    site.server.cluster.kill().unwrap();
-    site.server.cluster.start(&[]).unwrap();
-    replica.until_count(REREADS, 2);
+    site.restart_server();
+    replica.until_count(CHECKS, 2);
     site.pay(30..60);
-    site.until_committed();
+    site.until_saved();
 
     let standby = site.server.standby();
     site.fail_over(standby);
-    replica.until_count(REREADS, 4);
+    replica.until_count(CHECKS, 4);
     replica.until("another timeline");
     site.pay(60..90);
     site.until_committed();
@@ -45,6 +44,24 @@ async fn restart_and_switchover_reread_only_duplicates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn restart_does_not_reread_a_conflict_from_before_the_last_save() {
+    let Some(site) = Site::new(Program::Inbox, 1).await else { return };
+    let replica = site.spawn();
+    site.pay(0..1);
+    send(&site.topic, &[Event { amount: 7, ..event(Kind::Booking, 1, 0) }]);
+    site.until_saved();
+    let dead_letters = "einmal.queue_dead WHERE queue = 'consumer:ledger'";
+    assert_eq!(site.server.count(dead_letters), 1);
+
+    site.restart_server();
+    site.pay(2..3);
+    site.until_committed();
+    let log = replica.stop();
+    assert!(log.contains("the consumer drains") && !log.contains("is read again"));
+    assert_eq!(site.server.count(dead_letters), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn handler_that_runs_during_a_switchover_is_not_cancelled() {
     let Some(site) = Site::new(Program::Inbox, 2).await else { return };
     let replica = site.spawn();
@@ -52,8 +69,7 @@ async fn handler_that_runs_during_a_switchover_is_not_cancelled() {
     site.until_committed();
     let standby = site.server.standby();
     standby.promote();
-    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
-    sqlx::raw_sql("BEGIN; LOCK TABLE ledger IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    let blocker = site.server.lock("ledger").await;
     site.pay(2..3);
     until("the handler's statement", || site.server.count("pg_locks WHERE NOT granted") == 1);
 
@@ -66,7 +82,7 @@ async fn handler_that_runs_during_a_switchover_is_not_cancelled() {
             WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()
                 AND pid NOT IN (SELECT pid FROM pg_locks WHERE relation = 'ledger'::regclass)",
         );
-        replica.has_logged("drains and rereads")
+        replica.has_logged("the consumer drains")
     });
     blocker.close().await.unwrap();
     site.assert_booked(0..3);
@@ -96,8 +112,7 @@ async fn rebalance_during_a_store_outage_waits_for_the_store() {
     staying.until("partitions are assigned partitions=[(");
     leaving.until("partitions are assigned partitions=[(");
     site.pay(0..12);
-    site.until_named(6);
-    site.until_committed();
+    site.until_saved();
 
     site.address.down();
     let left = leaving.stop();
@@ -123,7 +138,7 @@ async fn resets_in_both_directions_and_a_mirror_pass() {
     site.set_offset(0, 11, "");
     let replica = site.spawn();
     site.pay(11..12);
-    site.until_named(12);
+    site.until_saved();
     site.fail_over(standby);
     site.pay(12..13);
     site.assert_booked((0..8).chain(11..13));

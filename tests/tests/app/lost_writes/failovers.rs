@@ -10,7 +10,7 @@ use einmal_tests::kafka::Topic;
 use einmal_tests::kafka_proxy::KafkaProxy;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::types::RDKafkaApiKey as Api;
-use sqlx::{Connection, PgConnection};
+use sqlx::Connection;
 
 use super::program::{Kind, Program, Replica, runs};
 use super::site::{Server, Site, TEST, event, send};
@@ -64,13 +64,6 @@ async fn three_replicas_survive_failovers_to_a_lagging_standby() {
     assert!(!logs.contains("seems to have been rewound"));
 }
 
-/// Puts a proxy between the replicas and their broker.
-async fn proxy_broker(site: &mut Site) -> KafkaProxy {
-    let broker = KafkaProxy::start(&site.topic).await.unwrap();
-    broker.member(&site.topic).get("bootstrap.servers").unwrap().clone_into(&mut site.setup.brokers);
-    broker
-}
-
 /// Fails over while the broker does not respond, after the replicas have lost their partitions.
 fn fail_over_without_partitions(
     site: &mut Site,
@@ -90,7 +83,7 @@ fn fail_over_without_partitions(
 async fn backlog_survives_a_failover_while_the_broker_stalls() {
     const BACKLOG: i32 = 3_000;
     let Some(mut site) = Site::new(Program::Inbox, 6).await else { return };
-    let broker = proxy_broker(&mut site).await;
+    let broker = site.proxy_broker().await;
     let mut replicas = [(); 3].map(|()| site.spawn());
     replicas.iter_mut().for_each(|replica| replica.until("partitions are assigned partitions=[("));
     let standby = site.server.standby();
@@ -110,39 +103,34 @@ async fn backlog_survives_a_failover_while_the_broker_stalls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reassigned_partition_is_reread_although_the_standby_lacks_its_first_position() {
     let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
-    let broker = proxy_broker(&mut site).await;
+    let broker = site.proxy_broker().await;
     broker.delay(&[Api::JoinGroup]);
     let mut replicas = [site.spawn()];
     replicas[0].until("the service has started");
     let standby = site.server.standby();
+    let _blocker = site.server.block_saves().await;
     broker.resume();
-    site.until_first_save();
-    // The lock holds up the later saves.
-    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
-    sqlx::raw_sql("BEGIN; LOCK TABLE einmal.queue_dead IN SHARE MODE").execute(&mut blocker).await.unwrap();
-    let mut paid = 0;
-    until("a commit that names the first position", || {
-        site.pay(paid..paid + 1);
-        paid += 1;
-        site.until_committed();
-        site.is_named(0)
-    });
+    site.pay(0..6);
+    site.until_committed();
 
     fail_over_without_partitions(&mut site, &broker, &mut replicas, standby);
-    site.assert_booked(0..paid);
+    site.assert_booked(0..6);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn first_position_of_a_partition_is_saved_without_waiting_for_the_interval() {
-    let Some(site) = Site::new(Program::EndlessIntervals, 2).await else { return };
-    // With a tool's offsets, a partition has no position until its first commit.
-    site.set_offset(0, 0, "");
-    site.set_offset(1, 0, "");
-    let _replica = site.spawn();
-    site.pay(1..2);
-    site.until_first_save();
-    site.pay(0..1);
-    site.until_named(1);
+async fn route_without_a_transaction_does_not_prevent_the_reread() {
+    let Some(mut site) = Site::new(Program::Routed, 1).await else { return };
+    let mut replica = site.spawn();
+    site.pay(0..2);
+    site.until_committed();
+    let standby = site.server.standby();
+    site.pay(2..8);
+    site.until_committed();
+
+    site.fail_over(standby);
+    site.assert_booked(0..8);
+    replica.until("has ended, and all messages before offset 8 are committed again");
+    assert!(replica.stop().contains("this consumer rereads"));
 }
 
 /// Each auction gets the bid `amount + account`.
@@ -191,8 +179,7 @@ async fn close_with_jobs() -> Option<(Site, Topic, Replica, Server)> {
     bid(&site, 100);
     site.until_committed();
     // The consumer commits the bids only after their handlers, so the jobs wait.
-    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
-    sqlx::raw_sql("BEGIN; LOCK TABLE ledger IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    let blocker = site.server.lock("ledger").await;
     bid(&site, 200);
     close(&closings);
     until("the jobs", || closings.committed().unwrap() == [AUCTIONS as usize]);
@@ -228,8 +215,9 @@ async fn following_job_waits_for_the_check_of_a_consumer_that_starts_after_the_l
     until("the other member", || {
         absent.poll(Duration::ZERO).is_none() && absent.assignment().unwrap().count() > 0
     });
-    site.spawn().until_stopped();
-    assert_eq!(site.server.count("winners"), 0);
+    let replica = site.spawn();
+    assert_winners(&site, 200);
+    replica.stop();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -242,8 +230,7 @@ async fn stored_retry_never_overtakes_a_lost_message_of_its_key() {
     site.pay(6..7);
     site.until_committed();
 
-    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
-    sqlx::raw_sql("BEGIN; LOCK TABLE ledger IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    let _blocker = site.server.lock("ledger").await;
     send(&site.topic, &[event(Kind::FailsOnce, 0, 12), event(Kind::Booking, 0, 18)]);
     site.until_committed();
     until("the retry", || site.server.count("pg_locks WHERE NOT granted") == 1);
@@ -253,69 +240,14 @@ async fn stored_retry_never_overtakes_a_lost_message_of_its_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lost_message_parks_instead_of_repeating_a_step_that_runs_at_most_once() {
-    let Some(mut site) = Site::new(Program::Mailer, 1).await else { return };
-    let mut replica = site.spawn();
-    site.pay(0..1);
-    site.until_committed();
-    let standby = site.server.standby();
-    site.pay(1..2);
-    site.until_committed();
-
-    site.fail_over(standby);
-    site.pay(2..3);
-    replica.until("must not repeat");
-    site.assert_booked([0, 2]);
-    let log = replica.stop();
-    assert_eq!(["mailed 0.", "mailed 1.", "mailed 2."].map(|line| log.matches(line).count()), [1; 3]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn lost_message_that_waits_behind_a_retry_parks_too() {
-    let Some(mut site) = Site::new(Program::Mailer, 1).await else { return };
-    let mut replica = site.spawn();
-    site.pay(1..2);
-    site.until_committed();
-    let standby = site.server.standby();
-    send(&site.topic, &[event(Kind::Flaky, 0, 0), event(Kind::Booking, 0, 6)]);
-    site.assert_booked([0, 1, 6]);
-
-    site.fail_over(standby);
-    replica.until("must not repeat");
-    site.assert_booked([0, 1]);
-    assert_eq!(replica.stop().matches("mailed 6.").count(), 1);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn replica_that_starts_after_a_failover_rereads_what_no_commit_has_named() {
-    let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
-    site.book(0..3);
-    let standby = site.server.standby();
-    // The lock holds up the saves of the position.
-    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
-    let mut killed = site.spawn();
-    killed.until("partitions are assigned");
-    sqlx::raw_sql("BEGIN; LOCK TABLE einmal.queue_dead IN SHARE MODE").execute(&mut blocker).await.unwrap();
-    site.pay(3..6);
-    site.until_committed();
-    drop(killed);
-
-    site.fail_over(standby);
-    let replica = site.spawn();
-    site.assert_booked(0..6);
-    assert_eq!(runs(&replica.stop()).len(), 3);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn position_of_the_old_server_is_not_saved_on_the_new_one() {
     let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
     site.book(0..3);
     let standby = site.server.standby();
     standby.promote();
-    let mut blocker = PgConnection::connect(&site.server.cluster.address()).await.unwrap();
     let mut replica = site.spawn();
     replica.until("partitions are assigned");
-    sqlx::raw_sql("BEGIN; LOCK TABLE einmal.queue_dead IN SHARE MODE").execute(&mut blocker).await.unwrap();
+    let _blocker = site.server.block_saves().await;
     site.pay(3..6);
     site.until_committed();
 
@@ -329,24 +261,4 @@ async fn position_of_the_old_server_is_not_saved_on_the_new_one() {
     let replica = site.spawn();
     site.assert_booked(0..6);
     replica.stop();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn restore_under_a_running_inbox_stops_it() {
-    let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
-    site.book(0..3);
-    let backup = site.server.standby();
-    site.book(3..6);
-    let replica = site.spawn();
-    site.pay(6..7);
-    site.until_committed();
-
-    site.kill_server();
-    backup.promote();
-    backup.query("UPDATE einmal.queue_dead SET at = at - 3600e6 WHERE queue = 'einmal:positions'");
-    site.switch_to(backup);
-    site.pay(7..8);
-    let log = replica.until_stopped();
-    assert!(log.contains(&format!("{},0,3 ", site.topic.name)));
-    site.assert_booked(0..3);
 }

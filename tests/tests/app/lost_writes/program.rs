@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use einmal::{Clock, SystemClock, Timestamp};
 use einmal_app::{
-    Consumer, Context, Failure, Job, Jobs, Json, Kafka, Prepared, Sender, Service, SledTx, State, Steps,
-    handler, store,
+    Consumer, Context, Failure, Job, Jobs, Json, Kafka, Prepared, Router, Sender, Service, SledTx, State,
+    Steps, handler, store,
 };
+use einmal_postgres::Inbox;
 use einmal_test_support::example::Worker;
 use futures_util::future::BoxFuture;
 use rustix::process::Signal;
@@ -22,10 +23,12 @@ const STOPS: &str = "the consumer stops";
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Program {
     Inbox,
-    /// An inbox on an [`EndlessIntervals`] clock.
-    EndlessIntervals,
+    /// An inbox behind a router, whose other route takes no transaction.
+    Routed,
     /// An inbox that sends a mail before each transaction.
     Mailer,
+    /// An inbox that makes two jobs for each message, each of which sends a mail.
+    JobMailer,
     /// An inbox, and a consumer of this topic whose jobs close the auctions.
     Auctions {
         closings: String,
@@ -46,6 +49,9 @@ pub(super) struct Setup {
     pub(super) group: String,
     /// The value of `EINMAL_ACCEPT`.
     pub(super) accept: String,
+    pub(super) offset_reset: String,
+    /// Whether the service has a [`TimeLapse`] clock.
+    pub(super) is_time_lapse: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -55,6 +61,8 @@ pub(super) enum Kind {
     Flaky,
     /// The first of these bookings that a process runs fails, whatever the store says about its attempts.
     FailsOnce,
+    /// A booking whose mail takes longer than a rebalance waits.
+    Slow,
     /// A message that the handler ignores.
     Ignored,
     /// Records the highest amount of its account as the winner.
@@ -69,13 +77,15 @@ pub(super) struct Event {
     pub(super) kind: Kind,
 }
 
-/// A clock on which the interval between two saves of a position never ends.
+/// A clock whose date advances by ten minutes in each second.
 #[derive(Debug)]
-struct EndlessIntervals;
+struct TimeLapse {
+    start: Timestamp,
+}
 
-impl Clock for EndlessIntervals {
+impl Clock for TimeLapse {
     fn wall(&self) -> Timestamp {
-        SystemClock.wall()
+        self.start.after(600 * SystemClock.wall().since(self.start))
     }
 
     fn monotonic(&self) -> Duration {
@@ -83,8 +93,7 @@ impl Clock for EndlessIntervals {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let is_interval = duration >= Duration::from_secs(10);
-        SystemClock.sleep(if is_interval { Duration::from_hours(24) } else { duration })
+        SystemClock.sleep(duration)
     }
 }
 
@@ -116,11 +125,14 @@ async fn record(Json(event): Json<Event>, context: Context, tx: &mut Tx) -> Resu
 }
 
 async fn mail(Json(event): Json<Event>, steps: Steps) -> anyhow::Result<()> {
-    if event.kind != Kind::Booking {
+    if !matches!(event.kind, Kind::Booking | Kind::Slow) {
         return Ok(());
     }
     let send = async |_| {
         eprintln!("mailed {}.", event.id);
+        if event.kind == Kind::Slow {
+            tokio::time::sleep(Duration::from_secs(40)).await;
+        }
         anyhow::Ok(())
     };
     Ok(steps.run_at_most_once("mail", send).await?)
@@ -146,6 +158,21 @@ async fn schedule(
     Ok(())
 }
 
+async fn schedule_mails(
+    Json(event): Json<Event>,
+    State((jobs, inbox)): State<(Jobs, Inbox<PgPool>)>,
+    out: Sender,
+    tx: &mut Tx,
+) -> anyhow::Result<()> {
+    let job = |way: &str| {
+        let id = format!("{way} {}", event.id);
+        Job::json(&*id, &Event { id: id.clone(), ..event.clone() })
+    };
+    out.send(jobs.message(job("sent")?)?)?;
+    jobs.enqueue_in(&inbox, tx, job("attached")?).await?;
+    Ok(())
+}
+
 async fn print(Json(event): Json<Event>) {
     eprintln!("ran {}.", event.id);
 }
@@ -160,6 +187,7 @@ async fn run(setup: Setup) -> anyhow::Result<()> {
     // These only shorten rebalances, and the wait for a killed replica.
     let kafka =
         Kafka::new(&setup.brokers).set("heartbeat.interval.ms", "500").set("session.timeout.ms", "6000");
+    let kafka = kafka.set("auto.offset.reset", &setup.offset_reset);
     let payments = kafka.subscribe(&setup.topic, &setup.group).scope("ledger").id_at("/id").order_by_key();
     if let Program::Sled { path } = &setup.program {
         return Service::builder(store::sled(path).await?)
@@ -168,11 +196,21 @@ async fn run(setup: Setup) -> anyhow::Result<()> {
             .await;
     }
     let inbox = Box::pin(store::inbox(PgPool::connect(&setup.database).await?)).await?;
-    let service = Service::builder(inbox.clone());
+    let mut service = Service::builder(inbox.clone());
+    if setup.is_time_lapse {
+        service = service.clock(Arc::new(TimeLapse { start: SystemClock.wall() }));
+    }
     let service = match &setup.program {
         Program::Mailer => service.consume(payments, handler(record_mailed).prepare(mail)),
-        Program::EndlessIntervals => {
-            service.clock(Arc::new(EndlessIntervals)).consume(payments, handler(record))
+        Program::JobMailer => {
+            let jobs = Jobs::builder(inbox.clone(), "mails").build()?;
+            service
+                .consume(payments, handler(schedule_mails).with_state((jobs.clone(), inbox)))
+                .consume(Consumer::jobs(&jobs), handler(mail))
+        }
+        Program::Routed => {
+            let router = Router::by_topic().route(&setup.topic, handler(record)).fallback(handler(print));
+            service.consume(payments, router)
         }
         Program::WithoutTx => service.consume(payments, handler(print)),
         Program::Auctions { closings } => {

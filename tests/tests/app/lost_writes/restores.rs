@@ -1,4 +1,4 @@
-//! A store that is behind its group's commits stops the consumer.
+//! A store that is far behind its group's commits stops the consumer.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -39,7 +39,7 @@ fn run_printed_command(site: &Site, log: &str) {
     }
 }
 
-/// Books two payments, calls `back_up`, books ten more, and calls `restore`.
+/// Books two payments, calls `back_up`, books ten more, and calls `restore` more than twenty minutes later.
 fn lose_payments<Backup>(
     site: &mut Site,
     back_up: impl FnOnce(&Site) -> Backup,
@@ -48,6 +48,10 @@ fn lose_payments<Backup>(
     site.book(0..2);
     let backup = back_up(site);
     site.book(2..12);
+    // Any loss stops a consumer on an embedded store.
+    if !matches!(site.setup.program, Program::Sled { .. }) {
+        site.let_time_pass();
+    }
     restore(site, backup);
 }
 
@@ -83,7 +87,7 @@ async fn running_inbox_rereads_after_a_restore_into_the_same_database() {
     let backup = dump(&site);
     let replica = site.spawn();
     site.pay(2..5);
-    site.until_named(5);
+    site.until_saved();
 
     restore_in_place(&site, &backup);
     site.pay(5..6);
@@ -148,15 +152,28 @@ async fn confirmation_skips_the_gap_and_stores_the_position() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_consumer_names_its_last_position_before_it_is_killed() {
+async fn restore_stops_a_consumer_without_a_transaction_on_a_broker_without_topic_ids() {
     let Some(mut site) = Site::new(Program::WithoutTx, 1).await else { return };
-    site.book(0..2);
+    let broker = site.proxy_broker().await;
+    broker.hide_topic_ids();
+    lose_payments(&mut site, |site| site.server.standby(), Site::fail_over);
+    assert!(site.spawn().until_stopped().contains(&format!("{},0,2 ", site.topic.name)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_under_a_running_inbox_stops_it() {
+    let Some(mut site) = Site::new(Program::Inbox, 1).await else { return };
+    site.book(0..3);
     let backup = site.server.standby();
-    let killed = site.spawn();
-    site.pay(2..4);
-    site.until_named(4);
-    drop(killed);
+    site.book(3..6);
+    site.let_time_pass();
+    let replica = site.spawn();
+    site.pay(6..7);
+    site.until_committed();
 
     site.fail_over(backup);
-    assert!(site.spawn().until_stopped().contains("[0] from offset 2 to 3"));
+    site.pay(7..8);
+    let log = replica.until_stopped();
+    assert!(log.contains(&format!("{},0,3 ", site.topic.name)));
+    site.assert_booked(0..3);
 }

@@ -8,9 +8,11 @@ use einmal_services::proxy::Proxy;
 use einmal_services::{Service, server_folder, skip};
 use einmal_test_support::example::until;
 use einmal_test_support::service::TIMEOUT;
-use einmal_tests::kafka::{CustomRecord, Topic};
+use einmal_tests::kafka::{CustomRecord, Topic, options};
+use einmal_tests::kafka_proxy::KafkaProxy;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::{Offset, TopicPartitionList};
+use sqlx::{Connection, PgConnection};
 use tempfile::TempDir;
 
 use super::program::{Event, Kind, Program, Replica, Setup};
@@ -35,6 +37,21 @@ impl Server {
 
     pub(super) fn count(&self, from: &str) -> i32 {
         self.query(&format!("SELECT count(*) FROM {from}"))[0][0]
+    }
+
+    /// Holds up all writes to `table`, until the connection is closed.
+    pub(super) async fn lock(&self, table: &str) -> PgConnection {
+        let mut blocker = PgConnection::connect(&self.cluster.address()).await.unwrap();
+        sqlx::raw_sql(&format!("BEGIN; LOCK TABLE {table} IN SHARE MODE"))
+            .execute(&mut blocker)
+            .await
+            .unwrap();
+        blocker
+    }
+
+    /// Holds up the saves of positions, until the connection is closed.
+    pub(super) async fn block_saves(&self) -> PgConnection {
+        self.lock("einmal.queue_dead").await
     }
 
     /// Returns a standby that receives nothing from now on, because it starts only when it is promoted.
@@ -81,12 +98,21 @@ impl Site {
             topic: topic.name.clone(),
             group: topic.name.clone(),
             accept: String::new(),
+            offset_reset: "earliest".to_owned(),
+            is_time_lapse: false,
         };
         Some(Self { setup, topic: Arc::new(topic), server, address })
     }
 
     pub(super) fn spawn(&self) -> Replica {
         Replica::spawn(&self.setup)
+    }
+
+    /// Puts a proxy between the replicas and their broker.
+    pub(super) async fn proxy_broker(&mut self) -> KafkaProxy {
+        let broker = KafkaProxy::start(&self.topic).await.unwrap();
+        broker.member(&self.topic).get("bootstrap.servers").unwrap().clone_into(&mut self.setup.brokers);
+        broker
     }
 
     /// Sends a payment for each number, whose ID and amount it is.
@@ -113,23 +139,38 @@ impl Site {
         until("the commits", || self.topic.committed().unwrap() == ends);
     }
 
-    pub(super) fn until_first_save(&self) {
-        until("the first save", || {
-            self.server.count("einmal.queue_dead WHERE queue = 'einmal:positions'") > 0
+    /// Waits until the record of each commit has the commit's offset as its field `index`.
+    fn until_recorded(&self, description: &str, index: usize) {
+        let client = self.group_client();
+        let mut partitions = TopicPartitionList::new();
+        partitions.add_partition_range(
+            &self.topic.name,
+            0,
+            i32::try_from(self.topic.partitions).unwrap() - 1,
+        );
+        until(description, || {
+            let Ok(committed) = client.committed_offsets(partitions.clone(), TIMEOUT) else { return false };
+            committed.elements().iter().all(|element| {
+                let Offset::Offset(offset) = element.offset() else { return true };
+                let record = element.metadata().split([':', '.']).nth(2).unwrap_or_default();
+                // The short form has only the first field, which stands for all.
+                let field = record.split(',').take(index + 1).last().unwrap();
+                field.split('@').next().unwrap() == offset.to_string()
+            })
         });
     }
 
-    /// Returns whether the commit of the first partition names the position `offset`.
-    pub(super) fn is_named(&self, offset: i64) -> bool {
-        let mut partitions = TopicPartitionList::new();
-        partitions.add_partition(&self.topic.name, 0);
-        let committed = self.group_client().committed_offsets(partitions, TIMEOUT);
-        let metadata = committed.map(|all| all.elements()[0].metadata().to_owned()).unwrap_or_default();
-        [':', '@'].iter().any(|end| metadata.contains(&format!(".{offset}{end}")))
+    /// Waits until all messages are committed, and the commits say that the store has saved their offsets.
+    pub(super) fn until_saved(&self) {
+        self.until_committed();
+        self.until_recorded("the saves", 0);
     }
 
-    pub(super) fn until_named(&self, offset: i64) {
-        until("a commit that names the position", || self.is_named(offset));
+    /// Runs an idle replica for more than twenty minutes, after which the loss of any message is a restore.
+    pub(super) fn let_time_pass(&self) {
+        let replica = Replica::spawn(&Setup { is_time_lapse: true, ..self.setup.clone() });
+        self.until_recorded("two rolls", 2);
+        replica.stop();
     }
 
     fn group_client(&self) -> BaseConsumer {
@@ -143,6 +184,18 @@ impl Site {
         element.set_offset(Offset::Offset(offset)).unwrap();
         element.set_metadata(metadata);
         self.group_client().commit(&offsets, CommitMode::Sync).unwrap();
+    }
+
+    /// Deletes the messages of the first partition before `offset`, as retention would.
+    pub(super) async fn delete_before(&self, offset: i64) {
+        let mut offsets = TopicPartitionList::new();
+        offsets.add_partition_offset(&self.topic.name, 0, Offset::Offset(offset)).unwrap();
+        self.topic.admin().unwrap().delete_records(&offsets, &options()).await.unwrap();
+    }
+
+    pub(super) fn restart_server(&self) {
+        self.server.cluster.kill().unwrap();
+        self.server.cluster.start(&[]).unwrap();
     }
 
     pub(super) fn kill_server(&self) {
