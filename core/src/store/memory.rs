@@ -1,6 +1,7 @@
 //! The in-memory store. It is the reference implementation of the store contract, but persists nothing.
 
 mod queue;
+pub(crate) mod snapshot;
 mod steps;
 #[cfg(test)]
 mod tests;

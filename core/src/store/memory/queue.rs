@@ -26,7 +26,7 @@ type Result<T> = std::result::Result<T, StoreError>;
 
 /// The in-memory state of the queues, and their rows.
 #[derive(Default)]
-pub(super) struct MemoryQueues(Mutex<(Queues, BTreeMap<Vec<u8>, Bytes>)>);
+pub(super) struct MemoryQueues(pub(super) Mutex<(Queues, BTreeMap<Vec<u8>, Bytes>)>);
 
 /// Omits the message bodies.
 impl fmt::Debug for MemoryQueues {

@@ -47,7 +47,7 @@ type Result<T> = std::result::Result<T, StoreError>;
 
 /// The in-memory state of all queues: counters, indexes and leases. After an error it may no longer match the rows,
 /// and must not be used.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Queues {
     lists: BTreeMap<QueueName, QueueLists>,
     leases: BTreeMap<QueueName, Lease>,
@@ -55,7 +55,7 @@ pub(crate) struct Queues {
     last_fence: Fence,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Lease {
     holder: Token,
     shard: Shard,
@@ -83,6 +83,15 @@ impl Queues {
             );
         }
         Ok(Self { lists, last_fence, ..Self::default() })
+    }
+}
+
+impl Queues {
+    /// Makes each queue continue after the last number that it has in `other`.
+    pub(crate) fn skip_numbers_of(&mut self, other: &Self) {
+        for (name, theirs) in &other.lists {
+            self.lists.entry(name.clone()).or_insert_with(|| QueueLists::new(name)).skip_numbers_of(theirs);
+        }
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) const fn backlog_time(now: Timestamp) -> Timestamp {
     Timestamp::from_micros(now.as_micros() / 2)
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct BlockedKeys {
     /// The blocked keys, by their order hash.
     keys: BTreeMap<u64, BlockedKey>,

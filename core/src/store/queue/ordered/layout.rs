@@ -76,7 +76,7 @@ impl Rows for BTreeMap<Vec<u8>, Bytes> {
 }
 
 /// The persisted counters of a queue.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct QueueCounters {
     /// The last entry number that was assigned.
     pub(super) last: u64,
@@ -139,7 +139,7 @@ pub(super) struct InlineEntry {
 }
 
 /// Builds the keys of one queue. It holds their common prefix.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct KeyBuilder(Vec<u8>);
 
 impl KeyBuilder {

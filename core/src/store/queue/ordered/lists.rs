@@ -29,13 +29,13 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(60);
 const MAX_ROWS_PER_STEP: usize = 1024;
 
 /// A ready entry that `take` has returned.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct HandedOut {
     order: u64,
     inline: Option<InlineEntry>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct QueueLists {
     keys: KeyBuilder,
     counters: QueueCounters,
@@ -103,6 +103,10 @@ impl QueueLists {
     const fn next_number(&mut self) -> u64 {
         self.counters_mut().last += 1;
         self.counters.last
+    }
+
+    pub(super) fn skip_numbers_of(&mut self, other: &Self) {
+        self.counters_mut().last = self.counters.last.max(other.counters.last);
     }
 
     pub(super) fn push(

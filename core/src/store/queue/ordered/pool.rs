@@ -7,7 +7,7 @@ use crate::claim::{Fence, Token};
 use crate::clock::Timestamp;
 use crate::store::queue::{Counts, EntryLocation, QueueName, Shard, Take, TakenBatch, Verdict};
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Member {
     worker: Token,
     until: Timestamp,
