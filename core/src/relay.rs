@@ -47,6 +47,7 @@ mod addresses;
 mod age_limit;
 mod attempt;
 mod chain;
+mod confirmed;
 mod destination;
 mod dispatcher;
 mod held_keys;
@@ -81,6 +82,7 @@ use crate::operator::queues::deliveries::DeliveryStatus;
 use crate::policy::Policy;
 use crate::process_state::TrackedStore;
 use crate::process_state::hazards::{CheckError, confirm, until_checked};
+use crate::process_state::server::ServerId;
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{QueueName, QueueStore, ShardAssignment};
 use crate::store::timed::{ADMIN_TIMEOUT, TimedStore};
@@ -309,8 +311,16 @@ struct Target {
     status: watch::Sender<DeliveryStatus>,
 }
 
-/// The latest response to [`QueueStore::hold`], with the monotonic time at which the request was sent.
-type LeaseUpdate = Option<(Duration, ShardAssignment)>;
+/// A response to [`QueueStore::hold`].
+struct Renewal {
+    /// The monotonic time at which the request was sent.
+    requested_at: Duration,
+    server: Option<ServerId>,
+    assignment: ShardAssignment,
+}
+
+/// The latest renewal.
+type LeaseUpdate = Option<Renewal>;
 
 impl RelayContext {
     /// Starts the store's background maintenance if the store's server expires records itself, as Redis does. For
@@ -506,8 +516,11 @@ impl Relay {
             self.targets.iter().for_each(|target| target.counters.clear_stalled_issue(&context.health));
         });
         loop {
-            let sent_at = context.clock.monotonic();
-            let result = holder.hold(queues.clone()).await;
+            let requested_at = context.clock.monotonic();
+            let server = context.local.server();
+            let Some(result) = context.local.while_on(server, holder.hold(queues.clone())).await else {
+                continue;
+            };
             let assignments = match issue.track_store_call(result) {
                 Ok(assignments) => assignments.unwrap_or_default(),
                 Err(fatal) => return fatal,
@@ -519,7 +532,7 @@ impl Relay {
                     target.policy.stalled_after,
                     &context.health,
                 );
-                dispatcher.send_replace(Some((sent_at, assignment)));
+                dispatcher.send_replace(Some(Renewal { requested_at, server, assignment }));
             }
             gauges.update();
             // The jitter prevents relays that started together from polling the store at the same moment.

@@ -235,6 +235,7 @@ async fn request_claims(
         Ok(lease)
     };
     let mut claims: Vec<_> = subjects.iter().enumerate().map(to_lease).collect();
+    withdraw_entries_of_other_servers(subjects, &mut claims, order);
     if order == Order::Strict {
         if let Some(index) = first_blocked.filter(|_| mode.is_enforced()) {
             conflicts::release_behind(&mut claims, index);
@@ -250,6 +251,23 @@ async fn request_claims(
         Box::pin(outbox.reload_id_seeds()).await;
     }
     claims
+}
+
+/// Hands back the entries that were taken before the server changed, and releases their claims.
+///
+/// An outcome removes its entry by number. That is safe on any server that has the claim, if the claim was made on the
+/// entry's server, because a standby then has the entry too.
+fn withdraw_entries_of_other_servers(subjects: &[Subject<'_>], claims: &mut [Claimed], order: Order) {
+    for (index, subject) in subjects.iter().enumerate() {
+        let Some(entry) = subject.queued().filter(|entry| entry.is_from_other_server()) else { continue };
+        entry.run.closing.cancel();
+        if let Some(claimed) = claims.get_mut(index) {
+            *claimed = Err(NoLease::Wait(Later::NotYet, Duration::ZERO));
+        }
+        if order == Order::Strict {
+            return conflicts::release_behind(claims, index);
+        }
+    }
 }
 
 /// Returns the subjects up to and including the first that has no ID and is not skipped. That message may have to wait,
@@ -383,7 +401,7 @@ fn new_lease(
     {
         message.mark_interrupted();
     }
-    let has_lost_outcome = subject.message().is_some_and(|message| message.delivery.marks().was_settled);
+    let has_lost_outcome = subject.message().is_some_and(|message| message.delivery.marks().was_settled());
     claim.interrupted |= has_lost_outcome || subject.message().is_some_and(Message::was_interrupted);
     if let Some(message) = subject.message() {
         plan::set_failure_rules(flow, message, &mut claim);

@@ -34,6 +34,7 @@ use tokio::sync::OnceCell;
 use self::refresh::{Cached, Refresh};
 use super::{Operator, Progress};
 use crate::error::{StoreError, StoreErrorKind};
+use crate::process_state::server::PerServer;
 use crate::store::queue::QueueName;
 use crate::store::system_tables::{INDEX_PREFIX, archive_queue, index_queue, is_internal};
 
@@ -59,7 +60,7 @@ pub(super) struct Snapshot {
 #[derive(Default)]
 pub(super) struct Index {
     /// The lock is held during a refresh, so that concurrent queries do not index the same rows.
-    queues: tokio::sync::Mutex<BTreeMap<String, Cached>>,
+    queues: tokio::sync::Mutex<PerServer<BTreeMap<String, Cached>>>,
     /// Set once the store has refused a write. New segments then stay in memory.
     is_read_only: AtomicBool,
     progress: Mutex<Option<Progress>>,
@@ -110,6 +111,7 @@ impl Operator {
     async fn current_views(&self, archived: bool) -> Result<Vec<Arc<View>>, StoreError> {
         let mut queues = self.index.queues.lock().await;
         let mut all = self.store.all_counts().await?;
+        let queues = queues.on(self.store.server());
         all.retain(|counts| counts.dead_letters() > 0);
         let needed: BTreeSet<_> = all.iter().map(|counts| index_queue(&counts.queue).to_string()).collect();
         queues.retain(|table, _| needed.contains(table));

@@ -145,6 +145,13 @@ impl Addresses {
         }
     }
 
+    /// Forgets the parked heads, which then return when their delay has passed.
+    pub(super) fn forget_parked(&mut self) {
+        for id in Vec::from_iter(self.all.keys().copied()) {
+            self.update(id, |address| address.parking = Parking::default());
+        }
+    }
+
     pub(super) fn record_start(&mut self, id: u64) {
         self.last_ticket += 1;
         let ticket = self.last_ticket;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::scheduler::Amount;
 use crate::store::queue::{EntryLocation, Shard, Taken, Verdict};
 
-/// A requested head that the store has not returned after this time is presumed gone, for example after a failover.
+/// A requested head that the store has not returned after this time is presumed gone.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A queue entry, and the time at which it was read.

@@ -5,10 +5,13 @@
 //! The loop keeps no cursor, which would pass over a transaction that commits late. Each read lists the entries that
 //! are already in flight instead.
 //!
+//! Leases, entries and verdicts belong to the server that they were read from. When that changes, the loop reads the
+//! queue anew, and only the deliveries in flight go on.
+//!
 //! Invariant: Outbox messages are delivered in the order of their key, with stable IDs.
 //! Tested by `random_faults_preserve_key_order_and_message_ids`.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +22,14 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::chain::LoadedEntry;
+use super::confirmed::Confirmed;
 use super::holding::PendingDeadLetters;
 use super::pause::Pause;
 use super::read_ahead::{ReadAhead, StoreBatch};
 use super::watchdog::Watchdog;
 use super::{
-    ErrorClass, LEASE_RENEWAL_INTERVAL, LeaseUpdate, RelayContext, SHUTDOWN_CALL_TIMEOUT, STORE_CALL_TIMEOUT,
-    Target, Undelivered, attempt,
+    ErrorClass, LEASE_RENEWAL_INTERVAL, LeaseUpdate, RelayContext, Renewal, SHUTDOWN_CALL_TIMEOUT,
+    STORE_CALL_TIMEOUT, Target, Undelivered, attempt,
 };
 use crate::claim::Token;
 use crate::clock::timeout;
@@ -36,9 +40,10 @@ use crate::operator::queues::CANCELLED;
 use crate::operator::queues::deliveries::{Attempt, DeliveryStatus};
 use crate::operator::queues::outbox_holds::hold_key;
 use crate::policy::Backoff;
+use crate::process_state::server::{ServerId, on_server};
 use crate::scheduler::Standing;
 use crate::store::queue::{
-    EntryLocation, History, QueueName, Shard, ShardAssignment, ShardLease, Take, Taken, TakenBatch, Verdict,
+    EntryLocation, History, QueueName, Shard, ShardLease, Take, Taken, TakenBatch, Verdict,
 };
 
 /// The minimum time between store calls, so that each call carries a batch.
@@ -67,6 +72,7 @@ struct Dispatcher<'a> {
     target: &'a Target,
     dead_letters: &'a PendingDeadLetters,
     holder: Token,
+    server: Option<ServerId>,
     running_since: Duration,
     /// When the relay started, or last found the whole destination unavailable.
     available_since: Duration,
@@ -80,8 +86,9 @@ struct Dispatcher<'a> {
     stale_before: Duration,
     read_ahead: ReadAhead,
     in_flight: FuturesUnordered<BoxFuture<'a, DeliveryResult>>,
-    /// Identifies the deliveries in `in_flight`, for operators.
-    attempts: HashSet<Attempt>,
+    /// Identifies the deliveries in `in_flight`, for operators, by the hash of their ordering key.
+    attempts: HashMap<u64, Attempt>,
+    confirmed: Confirmed,
     pause: Pause<'a>,
     watchdog: Watchdog<'a>,
     /// When the destination last confirmed a delivery.
@@ -118,6 +125,7 @@ pub(super) async fn run(
         target: &target,
         dead_letters: &dead_letters,
         holder,
+        server: context.local.server(),
         running_since: clock.monotonic(),
         available_since: clock.monotonic(),
         leases: Default::default(),
@@ -126,7 +134,8 @@ pub(super) async fn run(
         stale_before: Duration::ZERO,
         read_ahead: ReadAhead::new(&target.policy, target.age_limit, target.max_per_address),
         in_flight: FuturesUnordered::new(),
-        attempts: HashSet::new(),
+        attempts: HashMap::new(),
+        confirmed: Confirmed::default(),
         pause: Pause::new(&target.queue, &context.health, clock),
         watchdog: Watchdog::new(&target.queue, &context.health, clock.monotonic()),
         last_confirmed: None,
@@ -140,6 +149,7 @@ pub(super) async fn run(
     };
     while !shutdown.is_cancelled() {
         let now = clock.monotonic();
+        dispatcher.follow_server();
         dispatcher.start_deliveries(now);
         let resume_at = dispatcher.read_ahead.slots.addresses.next_resume_at();
         let wake_at =
@@ -165,8 +175,24 @@ pub(super) async fn run(
 }
 
 impl<'a> Dispatcher<'a> {
-    fn on_lease_update(&mut self, update: Option<&(Duration, ShardAssignment)>, now: Duration) {
-        let Some((requested_at, assignment)) = update else { return };
+    /// Returns whether the store has met another server, and forgets what was read from the previous one if so.
+    fn follow_server(&mut self) -> bool {
+        let server = self.context.local.server();
+        if std::mem::replace(&mut self.server, server) == server {
+            return false;
+        }
+        self.call = None;
+        self.leases = Default::default();
+        self.dead_letters.clear();
+        self.confirmed.record_new_server();
+        self.read_ahead.forget_entries(self.attempts.keys().copied());
+        true
+    }
+
+    fn on_lease_update(&mut self, update: Option<&Renewal>, now: Duration) {
+        self.follow_server();
+        let update = update.filter(|renewal| renewal.server == self.server);
+        let Some(Renewal { requested_at, assignment, .. }) = update else { return };
         let destination = self.target.queue.as_str();
         let waiting = assignment.counts.waiting;
         let is_standby = assignment.leases.is_empty();
@@ -181,7 +207,7 @@ impl<'a> Dispatcher<'a> {
         }
         self.is_standby = is_standby;
         self.target.status.send_replace(DeliveryStatus {
-            attempts: self.attempts.iter().copied().collect(),
+            attempts: self.attempts.values().copied().collect(),
             outage: self.pause.until().and_then(|_| self.last_outage_error.clone()),
         });
         self.leases = (*requested_at, assignment.leases.clone());
@@ -249,6 +275,8 @@ impl<'a> Dispatcher<'a> {
         {
             if !self.usable_shards(now).any(|shard| shard == entry.taken.place.shard) {
                 self.read_ahead.finish_head(entry.taken.place, None);
+            } else if self.confirmed.adopt(&entry.taken) {
+                self.read_ahead.finish_head(entry.taken.place, Some(Verdict::Done));
             } else if entry.taken_at < self.stale_before {
                 self.read_ahead.finish_head(entry.taken.place, None);
                 self.poll_at = Some(now);
@@ -256,7 +284,8 @@ impl<'a> Dispatcher<'a> {
                 self.expire(&entry);
             } else {
                 self.read_ahead.slots.take(&entry, standing);
-                self.attempts.insert(Attempt::new(entry.taken.place.number, &entry.taken.history));
+                let place = entry.taken.place;
+                self.attempts.insert(place.order, Attempt::new(place.number, &entry.taken.history));
                 self.in_flight.push(Box::pin(async move {
                     let result = attempt::deliver(context, target, &entry, now).await;
                     DeliveryResult { standing, entry, started_at: now, result }
@@ -299,7 +328,8 @@ impl<'a> Dispatcher<'a> {
         let place = entry.taken.place;
         self.watchdog.record_progress(now);
         self.read_ahead.slots.release(&entry, standing);
-        self.attempts.remove(&Attempt::new(place.number, &entry.taken.history));
+        self.attempts.remove(&place.order);
+        let is_forgotten = self.read_ahead.is_forgotten(place);
         self.read_ahead.record_delivery(&entry, result.as_ref().err(), started_at, now);
         let Err(undelivered) = result else {
             self.watchdog.clear_failures();
@@ -307,9 +337,17 @@ impl<'a> Dispatcher<'a> {
             self.target.counters.record_confirmed(entry.age(now));
             self.last_confirmed = Some(now);
             self.pause.record_response(started_at);
+            if is_forgotten {
+                self.confirmed.record_earlier(&entry.taken);
+                return self.read_ahead.finish_forgotten(place);
+            }
+            self.confirmed.record(&entry.taken);
             return self.read_ahead.finish_head(place, Some(Verdict::Done));
         };
         self.target.counters.record_failure(undelivered.error_class);
+        if is_forgotten {
+            return self.read_ahead.finish_forgotten(place);
+        }
         if undelivered.error_class != ErrorClass::Down {
             self.pause.record_response(started_at);
         } else {
@@ -394,7 +432,8 @@ impl<'a> Dispatcher<'a> {
             bytes,
         });
         (self.poll_at, self.call_started_at) = (None, now);
-        self.call = Some(Box::pin(async move {
+        self.confirmed.record_call_start();
+        self.call = Some(Box::pin(on_server(self.server, async move {
             if let Err(error) =
                 store_verdicts(context, queue, dead_letters, verdicts.clone(), STORE_CALL_TIMEOUT).await
             {
@@ -408,12 +447,18 @@ impl<'a> Dispatcher<'a> {
                 context.queue()?.take(take).await.map(Some)
             };
             context.call(STORE_CALL_TIMEOUT, release_and_take).await.map_err(|error| (error, Vec::new()))
-        }));
+        })));
         None
     }
 
     fn on_call_result(&mut self, result: CallResult, issue: &HealthIssue<'_>) -> Result<(), StoreError> {
+        if self.follow_server() {
+            return Ok(());
+        }
         let now = self.context.clock.monotonic();
+        if result.is_ok() {
+            self.confirmed.record_call_success();
+        }
         let result = result.map_err(|(error, verdicts)| {
             self.read_ahead.restore_verdicts(verdicts);
             error
@@ -481,15 +526,15 @@ impl<'a> Dispatcher<'a> {
             Some(Some(Err((_, verdicts)))) => self.read_ahead.restore_verdicts(verdicts),
             _ => {}
         }
-        let stored = store_verdicts(
+        let store = store_verdicts(
             self.context,
             &self.target.queue,
             self.dead_letters,
             self.read_ahead.take_verdicts(),
             SHUTDOWN_CALL_TIMEOUT,
-        )
-        .await;
-        issue.track_store_call(stored).map(drop)
+        );
+        let stored = self.context.local.while_on(self.server, store).await;
+        stored.map_or(Ok(()), |stored| issue.track_store_call(stored).map(drop))
     }
 }
 

@@ -16,6 +16,7 @@ use crate::health::QueueIssueKind;
 use crate::operator::Operator;
 use crate::operator::queues::holders::{HolderLog, holder_advice};
 use crate::operator::queues::outbox_holds::{BlockedKeys, HolderIds};
+use crate::process_state::server::{PerServer, ServerId};
 use crate::store::queue::Counts;
 
 /// The pause after a check is this many times as long as the check, so that a long queue does not burden the store.
@@ -84,7 +85,7 @@ struct Watcher<'a> {
     context: &'a RelayContext,
     target: &'a Target,
     operator: Operator,
-    holder_ids: HolderIds,
+    holder_ids: PerServer<HolderIds>,
     log: HolderLog,
 }
 
@@ -99,10 +100,10 @@ pub(super) async fn watch(
     let _clear = scopeguard::guard((), |()| issue.clear());
     let operator = Operator::from_parts(context.store.clone(), context.clock.clone());
     let mut watcher =
-        Watcher { context, target, operator, holder_ids: HolderIds::default(), log: HolderLog::default() };
+        Watcher { context, target, operator, holder_ids: PerServer::default(), log: HolderLog::default() };
     let mut check_at = Duration::ZERO;
     while updates.changed().await.is_ok() {
-        let counts = updates.borrow_and_update().as_ref().map(|(_, assignment)| assignment.counts.clone());
+        let counts = updates.borrow_and_update().as_ref().map(|renewal| renewal.assignment.counts.clone());
         let Some(counts) = counts else { continue };
         let started_at = clock.monotonic();
         // A placeholder ages, so a relay that is idle or keeps up makes no store call for this.
@@ -114,7 +115,10 @@ pub(super) async fn watch(
         if started_at < check_at {
             continue;
         }
-        let result = watcher.check(&counts).await;
+        let server = context.local.server();
+        let Some(result) = context.local.while_on(server, watcher.check(&counts, server)).await else {
+            continue;
+        };
         let destination = target.queue.as_str();
         let advice = || holder_advice(target.policy.dead_letter_holds_key);
         match &result {
@@ -144,8 +148,9 @@ pub(super) async fn watch(
 
 impl Watcher<'_> {
     /// Returns the number of keys that remain held.
-    async fn check(&mut self, counts: &Counts) -> Result<usize, StoreError> {
+    async fn check(&mut self, counts: &Counts, server: Option<ServerId>) -> Result<usize, StoreError> {
         let Self { context, target, operator, holder_ids, log } = self;
+        let holder_ids = holder_ids.on(server);
         let blocked = operator.read_blocked_keys(&target.queue).await?;
         // This comes first, because the dispatcher reads the later messages as soon as their key is released.
         target.held_keys.record_blocked(&blocked, counts, context.clock.monotonic());

@@ -32,6 +32,10 @@ impl PendingDeadLetters {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn clear(&self) {
+        self.lock().clear();
+    }
+
     /// Replaces a `verdict` that dead-letters `taken` with one that holds its key, if it should hold it.
     pub(super) fn intercept(
         &self,

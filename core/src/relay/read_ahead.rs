@@ -8,8 +8,8 @@
 //! The reason is that a call in flight skips the chain's entries, and can return later entries with the same ordering
 //! key. If the chain were already removed, those entries would start a new chain and be delivered out of order.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -38,6 +38,8 @@ pub(super) struct ReadAhead {
     /// The chains, by the hash of their ordering key.
     chains: BTreeMap<u64, Chain>,
     pub(super) slots: Slots,
+    /// The keys whose delivery in flight was [forgotten](Self::forget_entries). Their new chains wait for its end.
+    forgotten: BTreeSet<u64>,
     /// The verdicts (the results of deliveries) that the next store call writes.
     verdicts: Vec<(EntryLocation, Verdict)>,
     any_stopped: bool,
@@ -70,6 +72,7 @@ impl ReadAhead {
             max_per_address,
             chains: BTreeMap::new(),
             slots: Slots::new(Amount { messages: policy.at_once, bytes: MAX_BYTES }),
+            forgotten: BTreeSet::new(),
             verdicts: Vec::new(),
             any_stopped: false,
             has_warned_of_shared_key: false,
@@ -80,6 +83,7 @@ impl ReadAhead {
     pub(super) fn add(&mut self, taken: Taken, now: Duration) {
         let address =
             self.max_per_address.map(|_| xxh3_64(Content::decode_address(&taken.body).unwrap_or_default()));
+        let is_busy = self.is_forgotten(taken.place);
         let chain = self.chains.entry(taken.place.order).or_insert_with(|| Chain::new(taken.place.shard));
         if chain.loaded.back().is_some_and(|previous| previous.address != address)
             && !std::mem::replace(&mut self.has_warned_of_shared_key, true)
@@ -90,7 +94,29 @@ impl ReadAhead {
                  send them with `in_order_per_address` instead of `in_order_of`"
             );
         }
-        if chain.add(LoadedEntry { taken, taken_at: now, down_at: None, address }) {
+        if chain.add(LoadedEntry { taken, taken_at: now, down_at: None, address }) && !is_busy {
+            self.slots.push(chain);
+        }
+    }
+
+    /// Forgets all entries and verdicts. `in_flight` has the keys of the deliveries that go on.
+    pub(super) fn forget_entries(&mut self, in_flight: impl Iterator<Item = u64>) {
+        self.chains.clear();
+        self.verdicts.clear();
+        self.slots.retain(|_| false);
+        self.slots.addresses.forget_parked();
+        self.forgotten = in_flight.collect();
+    }
+
+    /// Returns whether the delivery in flight for the key of `head` is of a forgotten entry.
+    pub(super) fn is_forgotten(&self, head: EntryLocation) -> bool {
+        self.forgotten.contains(&head.order)
+    }
+
+    /// Lets the key of a forgotten `head` continue, because its delivery has ended.
+    pub(super) fn finish_forgotten(&mut self, head: EntryLocation) {
+        self.forgotten.remove(&head.order);
+        if let Some(chain) = self.chains.get(&head.order) {
             self.slots.push(chain);
         }
     }

@@ -15,7 +15,6 @@ use super::taken_entries::Ticket;
 use super::timed::TimedStore;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
-use crate::process_state::LocalState;
 use crate::process_state::server::ServerId;
 
 /// How often a handler that awaits a cancellation request polls the store.
@@ -38,7 +37,7 @@ pub(crate) struct EntryRun {
     pub(crate) started_at: OnceLock<Duration>,
     /// Identifies the lane that keeps the order, if one is needed.
     pub(crate) lane: Option<u64>,
-    /// The server from which the entries were taken, if they must not run on another.
+    /// The server from which the entries were taken. They are claimed and finished only there.
     pub(crate) server: Option<ServerId>,
 }
 
@@ -79,7 +78,7 @@ impl QueuedEntry {
     /// Returns whether the entry was taken before a failover. The new server may lack it, or have earlier entries of
     /// its key again, or another entry with its number.
     pub(crate) fn is_from_other_server(&self) -> bool {
-        self.run.server.is_some() && self.run.server != self.store.local_state().and_then(LocalState::server)
+        self.run.server != self.store.server()
     }
 
     /// Records that the entry has a slot.

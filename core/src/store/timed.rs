@@ -9,6 +9,7 @@ use super::DedupStore;
 use super::queue::QueueStore;
 use crate::clock::{Clock, timeout};
 use crate::error::{StoreError, timeout_error};
+use crate::process_state::server::ServerId;
 
 /// The timeout for administrative calls, which can read large pages.
 pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,6 +30,11 @@ impl TimedStore {
 
     pub(crate) fn timeline(&self) -> Option<&super::timeline::Timeline> {
         self.store.local_state()?.timeline()
+    }
+
+    /// Returns `None` unless the store identifies its servers.
+    pub(crate) fn server(&self) -> Option<ServerId> {
+        self.store.local_state()?.server()
     }
 
     /// Returns the store's queue, or an error if the store has none.

@@ -301,10 +301,12 @@ impl<'a> OperatorAgent<'a> {
         // Every poll notifies the receiver, so a failed redrive is retried once a second.
         while pending.changed().await.is_ok() {
             let has_redrive = pending.borrow_and_update().has_redrive;
+            let local = flow.client.store.local();
+            let execute =
+                redrive::execute_redrives(&self.operator, flow, &self.holder, self.shared.has_order);
             let result = match has_redrive {
-                true => {
-                    redrive::execute_redrives(&self.operator, flow, &self.holder, self.shared.has_order).await
-                }
+                // Another server may lack a part of the progress, so the redrive resumes from what that has stored.
+                true => local.while_on(local.server(), execute).await.unwrap_or(Ok(())),
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));

@@ -99,7 +99,7 @@ fn stops_group(response: &Response) -> bool {
     groups.is_behind(group)
 }
 
-/// Releases the claims that follow the subject at `index`, which the store has granted because it saw a conflict.
+/// Releases the claims that follow the subject at `index`, which the store has granted although that one waits.
 pub(super) fn release_behind(claims: &mut [Claimed], index: usize) {
     for claimed in claims.iter_mut().skip(index + 1) {
         *claimed = Err(NoLease::Behind);

@@ -77,7 +77,8 @@ pub struct EntryLocation {
     /// The shard that contains the entry.
     pub shard: Shard,
     /// The entry's sequence number, which is never reused within the queue. It does not change when the entry is
-    /// blocked.
+    /// blocked. Only after a failover can the new server give the numbers of lost entries to others, so Einmal uses a
+    /// number only on the server from which it has read the entry.
     pub number: u64,
     /// See [`Entry::order`](super::Entry::order).
     pub order: u64,

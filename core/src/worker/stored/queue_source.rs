@@ -4,6 +4,9 @@
 //! Workers form a pool, in which each takes the next due entries: a job worker as its `demand` allows, and a consumer
 //! within its `share`. The pool only distributes the work; it is the claim that makes an entry run once. So a worker
 //! can leave the pool immediately, even while some of its entries are still running here.
+//!
+//! Entries are taken, claimed and finished on one server. After a failover or a restart, those that have not started
+//! are taken again.
 
 mod ack;
 mod demand;
@@ -36,7 +39,7 @@ use crate::message::delivery::Delivery;
 use crate::message::id::Scope;
 use crate::outbox::FillLevel;
 use crate::policy::Backoff;
-use crate::process_state::server::ServerId;
+use crate::store::LocalState;
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::QueueName;
 use crate::store::taken_entries::TakenEntries;
@@ -63,6 +66,7 @@ pub(crate) fn channel() -> (mpsc::Sender<ErasedIncoming>, mpsc::Receiver<ErasedI
 /// The state that the source shares with the acks of its deliveries.
 struct InFlightEntries {
     store: TimedStore,
+    local: LocalState,
     queue: QueueName,
     taken: Arc<TakenEntries>,
     schedule: Arc<Schedule>,
@@ -131,9 +135,11 @@ impl<'a> QueueSource<'a> {
         let holder = LeaseHolder::new(store.clone());
         let queue = flow.queue.clone();
         let schedule = Arc::clone(&flow.schedule);
-        let arrivals = store.local_state().map(|local| local.arrivals(&queue)).unwrap_or_default();
+        let local = store.local_state().cloned().unwrap_or_default();
+        let arrivals = local.arrivals(&queue);
         let in_flight = Arc::new(InFlightEntries {
             store,
+            local,
             queue,
             taken: Default::default(),
             schedule,
@@ -191,33 +197,43 @@ impl<'a> QueueSource<'a> {
 
     /// Takes entries and sends them to `worker`, in a loop.
     async fn take(&self, worker: &mpsc::Sender<ErasedIncoming>) -> Result<(), StoreError> {
-        let InFlightEntries { store, taken, schedule, .. } = &*self.in_flight;
+        let InFlightEntries { store, local, taken, schedule, .. } = &*self.in_flight;
         let is_shared = store.capabilities().shared;
         let mut poll_after = POLL_BACKOFF.initial;
         let mut demand = Demand::new(self.shared, taken);
         let mut share = Share::new(self.shared, taken);
+        let mut last_server = local.server();
         while !worker.is_closed() {
+            let server = local.server();
+            if std::mem::replace(&mut last_server, server) != server {
+                taken.withdraw_unstarted(store.clock.monotonic());
+                share.look_ahead = Default::default();
+            }
             if self.awaits_rewind() {
                 store.clock.sleep(POLL_BACKOFF.max).await;
                 continue;
             }
-            let server = self.required_server();
             // Reserving the whole channel waits until the worker has received the previous batch.
             let permits = timeout(&*store.clock, SWEEP_INTERVAL, worker.reserve_many(MAX_BATCH))
                 .await
                 .and_then(Result::ok);
             let began = store.clock.monotonic();
-            let batch = match self.role {
-                Role::Jobs => self.take_jobs(&mut demand, &mut share, permits.is_some()).await,
-                Role::Consumer if permits.is_none() => continue,
-                Role::Consumer => self.take_stored(&demand, &mut share).await,
-            };
-            if matches!(batch, Ok(Some(_))) {
+            let take = async {
+                let batch = match self.role {
+                    Role::Jobs => self.take_jobs(&mut demand, &mut share, permits.is_some()).await?,
+                    Role::Consumer if permits.is_none() => None,
+                    Role::Consumer => self.take_stored(&demand, &mut share).await?,
+                };
+                let Some(batch) = batch else { return Ok(None) };
                 demand.record_take(began);
-            }
-            let batch = match (batch, self.gate) {
-                (Ok(Some(batch)), Some(gate)) => Box::pin(self.hold_back(gate, batch, server)).await,
-                (batch, _) => batch,
+                match self.gate {
+                    Some(gate) => Box::pin(self.hold_back(gate, batch, server)).await,
+                    None => Ok(Some(batch)),
+                }
+            };
+            let Some(batch) = local.while_on(server, take).await else {
+                taken.request_hand_back();
+                continue;
             };
             let Some(batch) = batch.transpose() else { continue };
             let Some(batch) = self.issue(QueueIssueKind::Take).track_store_call(batch)? else {
@@ -252,17 +268,7 @@ impl<'a> QueueSource<'a> {
     }
 
     fn awaits_rewind(&self) -> bool {
-        let flow = &self.shared.flow;
-        flow.failover.new_server(flow).is_some()
-    }
-
-    /// Returns the server on which the entries of the next take must run, if a failover can put messages before them.
-    fn required_server(&self) -> Option<ServerId> {
-        let flow = &self.shared.flow;
-        match self.gate {
-            Some(_) => flow.client.store.local().server(),
-            None => flow.failover.accepted(),
-        }
+        !self.shared.flow.rewind_state().is_running()
     }
 
     async fn wait_for_entries(&self) {

@@ -56,7 +56,7 @@ impl QueueAck {
         task::spawn(async move {
             let mut ack = self;
             ack.is_finished = finished.await.is_ok();
-            if !ack.is_finished {
+            if !ack.is_finished && !ack.entry.is_from_other_server() {
                 // The entry is taken again when this ack is dropped.
                 ack.in_flight.store.clock.sleep(RETRY_AFTER).await;
             }

@@ -15,6 +15,7 @@ use crate::error::StoreError;
 use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
 use crate::message::id::DedupKey;
 use crate::operator::Operator;
+use crate::process_state::server::{PerServer, ServerId};
 use crate::queue_format::{entry_id, successors};
 use crate::store::queue::{EntryId, History, Verdict};
 use crate::task;
@@ -31,7 +32,7 @@ pub(super) struct DeadLetterIds {
     started_reads: AtomicU64,
     /// An upper bound on the number of placeholders.
     held_keys: AtomicU64,
-    cached: tokio::sync::Mutex<Cached>,
+    cached: tokio::sync::Mutex<PerServer<Cached>>,
 }
 
 #[derive(Default)]
@@ -54,10 +55,14 @@ impl QueueAck {
     pub(super) fn check_placeholder(self, key: DedupKey) {
         let in_flight = Arc::clone(&self.in_flight);
         task::spawn(async move {
-            let checked = match self.entry.has_stand_in_id {
-                true => in_flight.check_stand_in(&key).await,
-                false => in_flight.check(&key).await,
+            let server = self.entry.run.server;
+            let check = async {
+                match self.entry.has_stand_in_id {
+                    true => in_flight.check_stand_in(&key, server).await,
+                    false => in_flight.check(&key, server).await,
+                }
             };
+            let Some(checked) = in_flight.local.while_on(server, check).await else { return };
             let verdict = checked.unwrap_or_else(|error| {
                 tracing::warn!(%key, %error, "a dead letter can't be checked, so it goes on holding its key");
                 in_flight.keep_holding()
@@ -76,14 +81,14 @@ impl InFlightEntries {
     }
 
     /// A redrive stores the successors before it removes the dead letter, so they are read after it.
-    async fn check_stand_in(&self, key: &DedupKey) -> Result<Verdict, StoreError> {
+    async fn check_stand_in(&self, key: &DedupKey, server: Option<ServerId>) -> Result<Verdict, StoreError> {
         let store = &self.store;
-        let verdict = self.check(key).await?;
+        let verdict = self.check(key, server).await?;
         if verdict != Verdict::Done {
             return Ok(verdict);
         }
         for successor in successors::read(store, key).await? {
-            let verdict = self.check(&successor).await?;
+            let verdict = self.check(&successor, server).await?;
             // The entry is about to run in place of a stranded successor, which its own failure would prevent.
             if matches!(verdict, Verdict::Wait { delay: Duration::ZERO, .. }) {
                 store.call(store.forget(key)).await?;
@@ -95,7 +100,7 @@ impl InFlightEntries {
         Ok(Verdict::Done)
     }
 
-    async fn check(&self, key: &DedupKey) -> Result<Verdict, StoreError> {
+    async fn check(&self, key: &DedupKey, server: Option<ServerId>) -> Result<Verdict, StoreError> {
         let read_record = || self.store.call(self.store.get(key));
         let record = read_record().await?;
         let age_of = |at| match self.store.timeline() {
@@ -110,7 +115,7 @@ impl InFlightEntries {
             }
             // A redrive that begins meanwhile removes the dead letter too, but changes the record first.
             None | Some((Phase::Failed(_), _) | (_, false)) => {
-                self.has_dead_letter(entry_id(key)).await? || read_record().await? != record
+                self.has_dead_letter(entry_id(key), server).await? || read_record().await? != record
             }
             Some((_, true)) => true,
         };
@@ -118,11 +123,12 @@ impl InFlightEntries {
     }
 
     /// Returns `false` only after a read that began during this call. Concurrent calls share it.
-    async fn has_dead_letter(&self, id: EntryId) -> Result<bool, StoreError> {
+    async fn has_dead_letter(&self, id: EntryId, server: Option<ServerId>) -> Result<bool, StoreError> {
         let store = &self.store;
         let DeadLetterIds { started_reads, held_keys, cached } = &self.dead_letters;
         let started_before = started_reads.load(Ordering::SeqCst);
         let mut cached = cached.lock().await;
+        let cached = cached.on(server);
         let (number, read_at) = cached.read;
         let is_recent = cached.ids.contains(&id) && store.clock.monotonic() < read_at + CHECK_INTERVAL;
         if !is_recent && number <= started_before {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::{InFlightEntries, MAX_BATCH, lock};
-use crate::process_state::server::{ServerId, on_server};
+use crate::process_state::server::ServerId;
 use crate::store::queue::{EntryLocation, Verdict};
 use crate::task;
 
@@ -22,8 +22,7 @@ struct Pending {
 }
 
 impl InFlightEntries {
-    /// Starts to apply `verdict`. The receiver gets a value if the store responds. With a `server`, it is applied
-    /// only there.
+    /// Starts to apply `verdict`. The receiver gets a value if `server` responds.
     pub(super) fn finish(
         self: &Arc<Self>,
         verdict: (EntryLocation, Verdict),
@@ -59,11 +58,12 @@ impl InFlightEntries {
         let server = batch.first().and_then(|first| first.server);
         let (verdicts, senders): (_, Vec<_>) =
             batch.into_iter().map(|next| (next.verdict, next.applied)).unzip();
-        let Self { store, queue, finish_error, .. } = self;
+        let Self { store, local, queue, finish_error, .. } = self;
         let finish = async { store.queue_store()?.finish_pooled(queue, verdicts).await };
-        match store.call(on_server(server, finish)).await {
-            Ok(()) => senders.into_iter().for_each(|sender| _ = sender.send(())),
-            Err(error) => *lock(finish_error) = Some((store.clock.monotonic(), error)),
+        match local.while_on(server, store.call(finish)).await {
+            Some(Ok(())) => senders.into_iter().for_each(|sender| _ = sender.send(())),
+            Some(Err(error)) => *lock(finish_error) = Some((store.clock.monotonic(), error)),
+            None => {}
         }
     }
 }
