@@ -11,7 +11,7 @@ use tracing::{Dispatch, Level};
 
 use crate::common::database::Database;
 use crate::common::pooler::Pooler;
-use crate::common::{connect, dedicated, until_row};
+use crate::common::{WAIT_TIMEOUT, connect, dedicated, until_row};
 use crate::queue::{drain, entry};
 
 const CLOCK: &str = "(date_part('epoch', clock_timestamp()) * 1000000)::bigint";
@@ -78,6 +78,22 @@ async fn role_that_may_not_advance_the_numbers_gets_one_warning_and_keeps_its_qu
     assert_eq!(drain(&store).await, ["a"]);
     assert!(!store.local_state().unwrap().health().read().is_degraded());
     assert_eq!(logs.count(&["GRANT UPDATE ON SEQUENCE", "queue_numbers"]), 1, "{}", logs.text());
+}
+
+/// An operator's command must still be able to show why commits hang.
+#[tokio::test]
+async fn advance_does_not_wait_for_a_missing_synchronous_standby() {
+    let test = "advance_does_not_wait_for_a_missing_synchronous_standby";
+    let Some((_dir, server)) = dedicated::cluster(test) else { return };
+    server.start(&[]).unwrap();
+    let config = PostgresConfig::new(server.address()).unwrap();
+    PostgresStore::migrate_and_connect(config.clone()).await.unwrap();
+    let before = select(&connect(&server.address()).await, CLOCK).await;
+    select(&connect(&server.address()).await, "setval('einmal.queue_numbers', 1)").await;
+    server.kill().unwrap();
+    server.start(&["synchronous_standby_names=missing"]).unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, PostgresStore::connect(config)).await.unwrap().unwrap();
+    assert!(select(&connect(&server.address()).await, "last_value FROM einmal.queue_numbers").await > before);
 }
 
 /// Only a pooler can lead the store to a standby, whose identity its promotion does not change.
