@@ -3,6 +3,7 @@
 //! Each replica reaches the broker and the database through its own proxies, so a fault can hit a single replica. The
 //! broker itself gets no faults. The handler counts the payments of each account in its transaction, and sends that
 //! count in a receipt. A run compares both the ledger and the receipts with the payments that it has published.
+//! After a failover, the ledger is that of the surviving database.
 
 mod bad_deploy;
 mod broker;
@@ -188,7 +189,7 @@ async fn run_with_logs(settings: &Settings, logs: &Path) -> Result<Option<Report
 
 async fn inject_random_faults(rig: &mut Rig, settings: &Settings, report: &mut Report) -> Result<Load> {
     let mut load = Load::new(settings.seed, FAILING_SHARE, WORK);
-    let mut events = plan::draw(settings.seed, settings.store, settings.time).into_iter().peekable();
+    let mut events = plan::draw(settings).into_iter().peekable();
     let mut bad_deploy_at = Some(settings.time.mul_f64(BAD_DEPLOY_AFTER));
     let mut published = 0;
     let start = SystemClock.monotonic();
@@ -196,7 +197,7 @@ async fn inject_random_faults(rig: &mut Rig, settings: &Settings, report: &mut R
         let elapsed = (SystemClock.monotonic() - start).min(settings.time);
         while let Some(event) = events.next_if(|event| event.at <= elapsed) {
             report.count(&event);
-            rig.apply(&event)?;
+            rig.apply(&event).await?;
         }
         let due = usize::try_from((elapsed * settings.rate).as_secs())?;
         rig.publish(&load.take(due - published)).await?;
@@ -242,14 +243,14 @@ async fn stall_broker(rig: &mut Rig, settings: &Settings, report: &mut Report) -
         let duration = if replica == 0 { STALL + STALL_EXTENSION } else { STALL };
         let [begin, end] = Event::pair(Fault::HoldBrokerLink, replica, Duration::ZERO, duration);
         report.count(&begin);
-        rig.apply(&begin)?;
+        rig.apply(&begin).await?;
         ends.push(end);
     }
     let start = SystemClock.monotonic();
     rig.publish(&load.take(STALL_BACKLOG)).await?;
     for end in ends {
         sleep((start + end.at).saturating_sub(SystemClock.monotonic())).await;
-        rig.apply(&end)?;
+        rig.apply(&end).await?;
     }
     Ok(load)
 }

@@ -170,7 +170,8 @@ mod service {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn random_faults_on_kafka_lose_double_and_reorder_nothing() {
         let test = "random_faults_on_kafka_lose_double_and_reorder_nothing";
-        assert_passes(random_faults(BrokerKind::Kafka), test).await;
+        // This seed has two failovers in quick succession, and all replicas die in the second.
+        assert_passes(Settings { seed: 22, ..random_faults(BrokerKind::Kafka) }, test).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,8 +10,10 @@ use anyhow::{Context, Result};
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use super::store::OperatorAccess;
+use crate::running::WAIT_TIMEOUT;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The operator tries again after this time, because the replica that has a sled store may be paused.
@@ -23,41 +25,51 @@ pub(super) fn switch(folder: &Path) -> PathBuf {
 }
 
 /// A bad deploy whose operator works in the background, while the faults continue.
-pub(super) struct BadDeploy(JoinHandle<Result<Vec<String>>>);
+pub(super) struct BadDeploy {
+    operator: JoinHandle<Result<Vec<String>>>,
+    dismissed: CancellationToken,
+}
 
 impl BadDeploy {
     /// Turns the bug on, until the payments with the IDs `affected` have become dead letters.
     pub(super) fn begin(switch: PathBuf, store: OperatorAccess, affected: HashSet<String>) -> Result<Self> {
         std::fs::write(&switch, "")?;
         eprintln!("a bad deploy begins to reject {} payments", affected.len());
-        Ok(Self(tokio::spawn(repair(switch, store, affected))))
+        let dismissed = CancellationToken::new();
+        Ok(Self { operator: tokio::spawn(repair(switch, store, affected, dismissed.clone())), dismissed })
     }
 
-    pub(super) fn is_repaired(&self) -> bool {
-        self.0.is_finished()
-    }
-
-    /// Dismisses the operator, and returns the violations that it has seen.
+    /// Dismisses the operator once no dead letter is left, and returns the violations that it has seen.
     pub(super) async fn end(mut self) -> Result<Vec<String>> {
-        if !self.is_repaired() {
-            return Ok(vec!["the operator could not repair the bad deploy".to_owned()]);
+        self.dismissed.cancel();
+        match timeout(WAIT_TIMEOUT, &mut self.operator).await {
+            Ok(violations) => violations?,
+            Err(_) => Ok(vec!["the operator could not repair the bad deploy".to_owned()]),
         }
-        (&mut self.0).await?
     }
 }
 
 impl Drop for BadDeploy {
     fn drop(&mut self) {
-        self.0.abort();
+        self.operator.abort();
     }
 }
 
-async fn repair(switch: PathBuf, store: OperatorAccess, affected: HashSet<String>) -> Result<Vec<String>> {
+async fn repair(
+    switch: PathBuf,
+    store: OperatorAccess,
+    affected: HashSet<String>,
+    dismissed: CancellationToken,
+) -> Result<Vec<String>> {
     let rejected = poll(&store, |operator| rejected_ids(operator, affected.len())).await;
     std::fs::remove_file(switch)?;
     eprintln!("the bug is fixed, and the operator redrives {} dead letters", rejected.len());
     poll(&store, redrive_all).await;
     eprintln!("the redrive has ended");
+    // A failover can lose the redrive, which brings its dead letters back.
+    while !dismissed.is_cancelled() {
+        poll(&store, redrive_all).await;
+    }
     // The redrive would hide these.
     Ok(rejected.difference(&affected).map(|id| format!("{id} was rejected without a reason")).collect())
 }

@@ -32,6 +32,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The service logs this line at the end of its start.
 const STARTED: &str = "the service has started";
+/// The store's report of a failover's loss, which lasts for a quarter of an hour even if the messages were reread.
+const LOSS_REPORT: &str = "PostgreSQL has lost confirmed outcomes";
 
 /// One life of a replica.
 struct Process {
@@ -120,6 +122,12 @@ impl Replica {
         self.process = None;
     }
 
+    /// Kills the process, which is restarted unless another fault keeps the replica down.
+    pub(super) fn crash(&mut self) -> Result<()> {
+        self.process = None;
+        self.note("the process dies with the primary")
+    }
+
     /// Begins a graceful shutdown, and keeps the replica down until [`allow_start`](Self::allow_start).
     pub(super) fn terminate(&mut self) -> Result<()> {
         self.start_at = None;
@@ -205,9 +213,10 @@ impl Replica {
     }
 
     /// Returns `None` if the replica is ready and reports no health issue, and otherwise describes its health.
-    pub(super) async fn health_issues(&self) -> Option<String> {
+    pub(super) async fn health_issues(&self, has_failed_over: bool) -> Option<String> {
+        let is_expected = |reason: &String| has_failed_over && reason.contains(LOSS_REPORT);
         match timeout(PROBE_TIMEOUT, probe(self.ops)).await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Ok(Health { ready: true, reasons }) if reasons.is_empty() => None,
+            Ok(Health { ready: true, reasons }) if reasons.iter().all(is_expected) => None,
             Ok(Health { ready, reasons }) => Some(format!("{} has ready={ready} and {reasons:?}", self.name)),
             Err(error) => Some(format!("{} does not respond to its probe: {error}", self.name)),
         }

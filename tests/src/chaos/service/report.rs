@@ -9,6 +9,7 @@ use super::broker::Receipt;
 use super::load::Load;
 use super::payment::Booking;
 use super::plan::{Event, Fault};
+use super::store::Rows;
 use super::{BrokerKind, HandlerKind, Scenario, Settings, StoreKind};
 
 const MAX_EXAMPLES: usize = 5;
@@ -32,6 +33,7 @@ pub struct Report {
     /// The number of payments that the bad deploy has rejected, and that were redriven.
     rejected: usize,
     faults: BTreeMap<Fault, usize>,
+    pub(super) failovers: Vec<Failover>,
     /// The number of starts that failed while the database was unreachable.
     pub(super) failed_starts: usize,
     /// The time from the end of the load until no message was left.
@@ -49,6 +51,17 @@ pub struct Report {
     pub(super) logs: Option<PathBuf>,
 }
 
+/// A failover to a lagging standby.
+#[derive(Debug, Serialize)]
+pub(super) struct Failover {
+    pub(super) lag_seconds: u64,
+    pub(super) killed_replicas: usize,
+    /// The primary's rows just before it died.
+    pub(super) primary: Rows,
+    /// The standby's rows at its promotion.
+    pub(super) standby: Rows,
+}
+
 impl Report {
     pub(super) fn new(settings: &Settings) -> Self {
         Self {
@@ -63,6 +76,7 @@ impl Report {
             failing: 0,
             rejected: 0,
             faults: BTreeMap::new(),
+            failovers: Vec::new(),
             failed_starts: 0,
             catch_up_seconds: 0,
             ledger: Comparison::default(),

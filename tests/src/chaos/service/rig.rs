@@ -19,7 +19,7 @@ use super::payment::Payment;
 use super::plan::{Event, Fault};
 use super::rabbitmq::RabbitMq;
 use super::replica::Replica;
-use super::report::Report;
+use super::report::{Failover, Report};
 use super::store::Store;
 use super::{BrokerKind, Settings, TICK};
 use crate::running::{Progress, WAIT_TIMEOUT, until};
@@ -28,6 +28,8 @@ use crate::running::{Progress, WAIT_TIMEOUT, until};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time within which health issues must clear. Some describe the last few minutes.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(360);
+/// A consumer that stops for an operator names this variable. A later restart of its replica could hide that stop.
+const CONFIRMATION: &str = "EINMAL_ACCEPT=";
 
 pub(super) struct Rig {
     bad_deploy: Option<BadDeploy>,
@@ -37,6 +39,7 @@ pub(super) struct Rig {
     broker: Box<dyn Broker>,
     store: Store,
     is_database_down: bool,
+    failovers: Vec<Failover>,
     receipts: Vec<Receipt>,
 }
 
@@ -60,6 +63,7 @@ impl Rig {
             broker,
             store,
             is_database_down: false,
+            failovers: Vec::new(),
             receipts: Vec::new(),
         };
         let mut links = Vec::new();
@@ -97,10 +101,10 @@ impl Rig {
     }
 
     /// Begins or ends a fault.
-    pub(super) fn apply(&mut self, event: &Event) -> Result<()> {
+    pub(super) async fn apply(&mut self, event: &Event) -> Result<()> {
         // A signal must not hide that a replica has just exited by itself.
         self.supervise()?;
-        self.announce(event)?;
+        self.announce(&event.to_string())?;
         let replica = self.replicas.get_mut(event.replica).context("no such replica")?;
         match (event.fault, event.begins) {
             (Fault::Kill, true) => replica.kill(),
@@ -121,19 +125,35 @@ impl Rig {
                 self.store.server()?.start(&[])?;
                 self.is_database_down = false;
             }
+            (Fault::Failover | Fault::FailoverWithReplicas, true) => self.store.create_standby()?,
+            (Fault::Failover, false) => self.fail_over(event.duration, 0).await?,
+            (Fault::FailoverWithReplicas, false) => self.fail_over(event.duration, event.replica + 1).await?,
         }
         Ok(())
     }
 
-    /// Prints the event, and writes it into every replica's log.
-    fn announce(&self, event: &Event) -> Result<()> {
-        let Event { at, begins, fault, replica, duration } = event;
-        let target =
-            if *fault == Fault::CrashDatabase { String::new() } else { format!(" on replica-{replica}") };
-        let change = if *begins { format!("begins, for {duration:.1?}") } else { "ends".to_owned() };
-        let line = format!("{at:.1?}: {fault:?}{target} {change}");
+    /// Kills the primary together with the first replicas, and promotes the standby.
+    async fn fail_over(&mut self, lag: Duration, killed_replicas: usize) -> Result<()> {
+        // This excuses a replica that is still starting.
+        self.is_database_down = true;
+        self.supervise()?;
+        let primary = self.store.rows().await?;
+        self.replicas.iter_mut().take(killed_replicas).try_for_each(Replica::crash)?;
+        self.store.server()?.kill()?;
+        self.store.promote_standby()?;
+        let standby = self.store.rows().await?;
+        self.store.move_links(self.replicas.iter().filter_map(|replica| replica.database_link.as_ref()))?;
+        self.is_database_down = false;
+        let failover = Failover { lag_seconds: lag.as_secs(), killed_replicas, primary, standby };
+        self.announce(&format!("the standby is promoted: {failover:?}"))?;
+        self.failovers.push(failover);
+        Ok(())
+    }
+
+    /// Prints the line, and writes it into every replica's log.
+    fn announce(&self, line: &str) -> Result<()> {
         eprintln!("{line}");
-        self.replicas.iter().try_for_each(|replica| replica.note(&line))
+        self.replicas.iter().try_for_each(|replica| replica.note(line))
     }
 
     /// Lets the replicas catch up, stops them, and compares the results with `load`. All faults must have ended.
@@ -147,20 +167,21 @@ impl Rig {
         report.violations.extend(self.wait_for_health(HEALTH_TIMEOUT).await?);
         self.stop().await?;
 
+        report.failovers.append(&mut self.failovers);
         self.receipts.extend(self.broker.new_receipts().await?);
         report.judge(load, &self.store.ledger().await?, &self.receipts);
         report.dead_letters = self.store.queued().await?.dead_letters + self.broker.dead_letters().await?;
         for replica in &mut self.replicas {
             report.failed_starts += replica.failed_starts;
             report.violations.append(&mut replica.violations);
-            report.violations.extend(replica.log_lines(&["panicked at"])?);
+            report.violations.extend(replica.log_lines(&["panicked at", CONFIRMATION])?);
             report.add_warnings(replica.log_lines(&[" WARN ", " ERROR "])?);
         }
         Ok(())
     }
 
-    /// Waits until every receipt has arrived, and neither the store nor the broker has a message left. If that stalls,
-    /// it returns a description of the stall, so that the report can still name what is missing.
+    /// Waits until every payment is booked and has its receipt, and neither the store nor the broker has a message left.
+    /// If that stalls, it returns a description of the stall, so that the report can still name what is missing.
     async fn catch_up(&mut self, load: &Load) -> Result<Option<String>> {
         let mut progress = Progress::new("unfinished messages", 0);
         let mut arrived = HashSet::new();
@@ -170,12 +191,12 @@ impl Rig {
             arrived
                 .extend(receipts.iter().map(|receipt| (receipt.booking.account, receipt.booking.sequence)));
             self.receipts.extend(receipts);
-            let missing = load.payments().saturating_sub(arrived.len());
+            let missing =
+                load.payments().saturating_sub(arrived.len()) + self.store.unbooked(load.payments()).await?;
             // The broker is checked before the store, because messages move only in that direction.
             let unsettled = if missing == 0 { self.broker.unsettled().await? } else { 0 };
             let waiting = if missing == 0 { self.store.queued().await?.waiting } else { 0 };
-            let needs_repair = self.bad_deploy.as_ref().is_some_and(|deploy| !deploy.is_repaired());
-            match progress.has_reached_target(missing + unsettled + waiting + usize::from(needs_repair)) {
+            match progress.has_reached_target(missing + unsettled + waiting) {
                 Ok(true) => return Ok(None),
                 Ok(false) => sleep(CHECK_INTERVAL).await,
                 Err(_) => return self.describe_stall(missing).await.map(Some),
@@ -188,15 +209,15 @@ impl Rig {
         let waiting = self.store.queued().await?.waiting;
         let health = self.health_issues().await;
         Ok(format!(
-            "the service has stalled with {missing} receipts missing, {unsettled} messages unsettled on the broker, \
-             and {waiting} waiting in the store: {health:?}"
+            "the service has stalled with {missing} bookings and receipts missing, {unsettled} messages unsettled on \
+             the broker, and {waiting} waiting in the store: {health:?}"
         ))
     }
 
     async fn health_issues(&self) -> Vec<String> {
         let mut issues = Vec::new();
         for replica in &self.replicas {
-            issues.extend(replica.health_issues().await);
+            issues.extend(replica.health_issues(!self.failovers.is_empty()).await);
         }
         issues
     }
