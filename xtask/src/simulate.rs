@@ -27,6 +27,7 @@ fn command(root: &Path, args: &Args) -> Command {
     let mut command = test::cargo_test(root, &test::Args::default());
     command.args(["--test", "simulation", "--", "overlapping_faults", "after_any_incident", "--nocapture"]);
     command.args([
+        "lost_writes_are_reread",
         "overtakes_a_dead_letter",
         "partitions_take_turns",
         "unavailable_batches",

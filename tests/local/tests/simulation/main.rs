@@ -34,6 +34,7 @@ mod catch_up;
 mod checks;
 mod control;
 mod expiry;
+mod failover;
 mod faults;
 mod format;
 mod inbox;
