@@ -226,19 +226,21 @@ fn start_flawless(processes: usize) -> (Arc<Run>, Application) {
 
 #[test]
 fn job_that_was_taken_before_a_failover_removes_no_job_with_its_number() {
-    let report = on_paused_clock(async {
-        let (run, application) = start_flawless(1);
-        let standby = run.cluster().copy(&run);
-        application.commit_one(Kind::Job, None).await;
-        // The job's claim then waits for the new server.
-        run.cluster().crashes_after_take = true;
-        assert!(run.wait_until(60 * SECOND, || run.cluster().is_down).await);
-        faults::promote(&run, standby, run.now());
-        application.commit_one(Kind::Job, None).await;
-        run.finish().await;
-        run.into_report()
-    });
-    assert_eq!(report.violations, [""; 0]);
+    for flaw in [None, Some(Flaw::IsExpired)] {
+        let report = on_paused_clock(async {
+            let (run, application) = start_flawless(1);
+            let standby = run.cluster().copy(&run);
+            application.commit_one(Kind::Job, flaw).await;
+            // The job's claim then waits for the new server.
+            run.cluster().crashes_after_take = true;
+            assert!(run.wait_until(60 * SECOND, || run.cluster().is_down).await);
+            faults::promote(&run, standby, run.now());
+            application.commit_one(Kind::Job, None).await;
+            run.finish().await;
+            run.into_report()
+        });
+        assert_eq!(report.violations, [""; 0], "{flaw:?}");
+    }
 }
 
 #[test]

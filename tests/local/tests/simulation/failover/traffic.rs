@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use einmal::jobs::{Job, Jobs};
 use einmal::outbox::{Message, Outbox, Producer};
@@ -38,6 +38,8 @@ pub(super) enum Flaw {
     IsInvalid,
     /// The destination rejects its outbox message, and the operator redrives that later.
     IsUndeliverable,
+    /// It is a job that has expired, and so gets its outcome without a run.
+    IsExpired,
 }
 
 /// One piece of work. Its ID is its index, and its payload.
@@ -144,8 +146,11 @@ impl Application {
 
     async fn add(&self, tx: &mut Tx, item: Item) {
         if item.kind == Kind::Job {
-            let job =
+            let mut job =
                 Job::new(format!("j{}", item.id), item.id.to_string()).ordering_key(item.ordering_key());
+            if item.flaw == Some(Flaw::IsExpired) {
+                job = job.expires_at(UNIX_EPOCH + Duration::from_secs(1));
+            }
             tx.queue_changes.push(vec![self.jobs.entry(job).unwrap()].into());
         } else if self.producer.send_in(&self.store, tx, item.outbox_message()).await.is_err() {
             return;
