@@ -324,8 +324,8 @@ impl Jobs {
         self.observe_origin(&job);
         let queue = &self.shared.queue;
         let mut content = job.compared_by(fingerprint).content(queue, &key);
-        if lost_jobs::is_task_marking_jobs() {
-            lost_jobs::mark_job(&mut content, delay);
+        if let Some(mark) = lost_jobs::task_mark() {
+            lost_jobs::mark_job(&mut content, delay, mark, self.shared.store.clock.wall());
         }
         let entry = job::entry(queue, entry_id(&key), &content, delay)?;
         Ok(AcceptRequest { key, fingerprint, failed_in: None, entry })

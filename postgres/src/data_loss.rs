@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use einmal::__private::IssueKind;
+use einmal::__private::{IssueKind, describe_reread};
 use einmal::DedupKey;
 use einmal::claim::{Claim, SettleRequest, Transition};
 use einmal::worker::HealthCell;
@@ -69,7 +69,8 @@ struct DetectorState {
     /// The oldest outcome, which reveals a `TRUNCATE`, followed by the last outcome of each server since the previous
     /// check.
     outcomes: Vec<Outcome>,
-    lost_at: Option<Instant>,
+    /// When an outcome was found to be lost, and its key.
+    lost: Option<(Instant, DedupKey)>,
 }
 
 #[derive(Debug)]
@@ -107,7 +108,7 @@ impl LossDetector {
 
     /// Reads the remembered outcomes again. If this fails or is cancelled, they stay for the next check.
     pub(crate) async fn check(&self, connections: &Connections) -> Result<(), CallError> {
-        if self.state().lost_at.take_if(|at| at.elapsed() >= SHOWN_FOR).is_some() {
+        if self.state().lost.take_if(|(at, _)| at.elapsed() >= SHOWN_FOR).is_some() {
             self.health.issue(IssueKind::PostgresDataLoss).clear();
         }
         let checked = self.state().outcomes.clone();
@@ -121,16 +122,16 @@ impl LossDetector {
         let mut state = self.state();
         state.outcomes.retain(|outcome| !checked.contains(outcome));
         if let Some(key) = lost {
-            let problem = format!(
-                "PostgreSQL has lost confirmed outcomes, such as that of {key}, and their IDs run again if they are \
-                 redelivered. A Kafka inbox rereads its messages or stops. For any other source, follow \"Restoring your \
-                 database\" in the manual"
-            );
+            let problem = describe(connections, key);
             tracing::error!("{problem}");
             self.health.issue(IssueKind::PostgresDataLoss).degrade(problem);
-            state.lost_at = Some(Instant::now());
-        } else if let Some(last) = checked.last() {
-            state.outcomes.insert(0, last.clone());
+            state.lost = Some((Instant::now(), key.clone()));
+            return Ok(());
+        }
+        state.outcomes.splice(0..0, checked.last().cloned());
+        // The reread goes on, and its consumer logs each step itself.
+        if let Some((_, key)) = &state.lost {
+            self.health.issue(IssueKind::PostgresDataLoss).degrade_quietly(describe(connections, key));
         }
         Ok(())
     }
@@ -146,4 +147,18 @@ impl LossDetector {
         let rows = connections.query(&self.is_lost, &params).await?;
         Ok(rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or(false))
     }
+}
+
+fn describe(connections: &Connections, key: &DedupKey) -> String {
+    const PROCEDURE: &str = "follow \"Restoring your database\" in the manual";
+    let scope = key.scope().as_str();
+    let reread = connections.current_server.local().and_then(|local| describe_reread(&local, scope));
+    let consequence = match reread {
+        Some(reread) => format!("The Kafka inbox \"{scope}\" {reread}. For any other source, {PROCEDURE}"),
+        None => format!("Nothing reads the messages of \"{scope}\" again, so {PROCEDURE}"),
+    };
+    format!(
+        "PostgreSQL has lost confirmed outcomes, such as that of {key}, and their IDs run again if they are \
+         redelivered. {consequence}"
+    )
 }

@@ -112,6 +112,11 @@ impl CurrentServer {
         }
     }
 
+    /// Returns the state that the store's users share, once the store exists.
+    pub(crate) fn local(&self) -> Option<LocalState> {
+        self.lock().local.clone()
+    }
+
     /// Tells the store's users about this server and each later one.
     pub(crate) fn report_to(&self, local: &LocalState) {
         let mut reached = self.lock();

@@ -245,7 +245,7 @@ impl Context {
                 Sender::from_claim(outbox.clone(), &held.claim, *mode)
                     .continuing(delivery)
                     .guarded_by(&self.steps())
-                    .marking_jobs_if(delivery.marks().was_settled)
+                    .marking_jobs(delivery.marks().settled_before)
                     .suppressed_if(self.is_rebuilding()),
             )
         };

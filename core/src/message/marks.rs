@@ -1,8 +1,9 @@
 //! What an adapter tells the worker about a delivery's place at its broker. Only [`settled_before`] is stored.
 
 use super::delivery::Delivery;
+use crate::clock::Timestamp;
 
-/// Carries that mark while a message or a job waits in the store.
+/// Carries that mark while a message or a job waits in the store. A job has `jobs_until` as the value, in microseconds.
 pub(crate) const SETTLED_HEADER: &str = "einmal-settled-before";
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -14,7 +15,19 @@ pub(crate) struct Marks {
     /// See [`tombstone_after_gap`].
     pub(crate) is_tombstone_after_gap: bool,
     /// See [`settled_before`].
-    pub(crate) was_settled: bool,
+    pub(crate) settled_before: Option<SettledBefore>,
+}
+
+impl Marks {
+    pub(crate) const fn was_settled(self) -> bool {
+        self.settled_before.is_some()
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SettledBefore {
+    /// Set for a job: the time until which the jobs that it makes inherit the mark.
+    pub(crate) jobs_until: Option<Timestamp>,
 }
 
 /// For adapters: marks a delivery whose source is a single sequence, such as a queue. In an ordered worker, the messages
@@ -42,7 +55,7 @@ pub fn tombstone_after_gap(mut delivery: Delivery) -> Delivery {
 /// For adapters: marks a delivery that was settled before a failover. If it is no duplicate, its writes were lost.
 #[must_use]
 pub fn settled_before(mut delivery: Delivery) -> Delivery {
-    delivery.marks_mut().was_settled = true;
+    delivery.marks_mut().settled_before = Some(SettledBefore::default());
     delivery
 }
 
@@ -54,10 +67,13 @@ pub(crate) fn store_settled_mark(delivery: Delivery) -> Delivery {
 
 /// Reverses [`store_settled_mark`], so that neither the handler nor a dead letter gets the header.
 pub(crate) fn restore_settled_mark(delivery: Delivery) -> Delivery {
-    if delivery.header(SETTLED_HEADER).next().is_none() {
-        return delivery;
-    }
+    let value = delivery.header(SETTLED_HEADER).next().map(Option::<&_>::cloned);
+    let Some(value) = value else { return delivery };
+    let micros = value.and_then(|value| str::from_utf8(&value).ok()?.parse().ok());
     let mut headers = delivery.headers().to_vec();
     headers.retain(|(name, _)| !name.eq_ignore_ascii_case(SETTLED_HEADER));
-    settled_before(delivery.with_headers(headers))
+    let mut delivery = delivery.with_headers(headers);
+    delivery.marks_mut().settled_before =
+        Some(SettledBefore { jobs_until: micros.map(Timestamp::from_micros) });
+    delivery
 }

@@ -56,7 +56,7 @@ pub(crate) struct OutboxMonitor {
     available_time: Mutex<AvailableTime>,
     /// Starts the refresh task only once.
     watched: Once,
-    clock: Arc<dyn Clock>,
+    pub(super) clock: Arc<dyn Clock>,
     last_refresh: Mutex<Option<Refresh>>,
     /// Serializes refreshes, and is taken only when the counts are stale. The lock is fair, so if every caller took
     /// it, there would always be waiters under load.

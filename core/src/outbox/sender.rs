@@ -15,6 +15,7 @@ use crate::error::StoreError;
 use crate::handler::Steps;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
+use crate::message::marks::SettledBefore;
 use crate::mode::Mode;
 use crate::store::id_seeds::Seed;
 use crate::store::queue::{Entry, EntryId, MAX_BYTES};
@@ -95,8 +96,8 @@ struct Draft {
     is_closed: bool,
     /// Whether the entries are dropped, because they were sent before a rebuild.
     is_suppressed: bool,
-    /// Whether the run's message was settled before a failover.
-    was_settled: bool,
+    /// Set if the run's message was settled before a failover.
+    settled_before: Option<SettledBefore>,
 }
 
 impl Draft {
@@ -153,9 +154,9 @@ impl Sender {
         self
     }
 
-    pub(crate) fn marking_jobs_if(self, was_settled: bool) -> Self {
-        if was_settled {
-            self.draft().was_settled = true;
+    pub(crate) fn marking_jobs(self, mark: Option<SettledBefore>) -> Self {
+        if mark.is_some() {
+            self.draft().settled_before = mark;
         }
         self
     }
@@ -189,8 +190,10 @@ impl Sender {
         })?;
         self.add_trace(outbox, &mut message);
         message.resolve_ordering_key();
-        if message.job.is_some() && self.draft().was_settled {
-            mark_job(&mut message.content, message.delay);
+        if message.job.is_some()
+            && let Some(mark) = self.draft().settled_before
+        {
+            mark_job(&mut message.content, message.delay, mark, outbox.clock.wall());
         }
         let Message { ref name, delay, ref content, job, .. } = message;
         content.check().map_err(SendError::Invalid)?;
@@ -269,7 +272,7 @@ impl Sender {
             steps: draft.steps.take(),
             is_closed: draft.is_closed,
             is_suppressed: draft.is_suppressed,
-            was_settled: draft.was_settled,
+            settled_before: draft.settled_before,
             ..Draft::default()
         };
     }

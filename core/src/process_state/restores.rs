@@ -3,7 +3,7 @@
 //! The store records the identity of its database in itself, so a restored copy contains the identity of the original.
 //! A disk snapshot keeps the identity, and goes unnoticed here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -18,13 +18,16 @@ type Identity = BTreeMap<String, String>;
 
 const DATABASE: Table<Identity> = Table::new("database");
 
+/// Says what a consumer is doing about lost writes, for as long as its worker exists.
+pub(crate) type DescribeReread = Box<dyn Fn() -> Option<&'static str> + Send>;
+
 #[derive(Default)]
 pub(super) struct RestoreCheck {
     /// The identity that has not been compared yet.
     pending: Mutex<Option<Identity>>,
     has_compared: AtomicBool,
     /// The scopes that reread by themselves what a failover has lost.
-    rereading: Mutex<BTreeSet<String>>,
+    rereading: Mutex<BTreeMap<String, DescribeReread>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -37,17 +40,24 @@ pub fn report_database_identity(local: &LocalState, identity: Identity) {
     *lock(&local.0.restore_check.pending) = Some(identity);
 }
 
+/// Returns what the consumer of `scope` is doing about lost writes, as the rest of a sentence about that consumer.
+/// Returns `None` unless it rereads.
+#[must_use]
+pub fn describe_reread(local: &LocalState, scope: &str) -> Option<&'static str> {
+    lock(&local.0.restore_check.rereading).get(scope)?()
+}
+
 impl LocalState {
-    pub(crate) fn record_rereading(&self, scope: &str) {
-        lock(&self.0.restore_check.rereading).insert(scope.to_owned());
+    pub(crate) fn record_rereading(&self, scope: &str, describe: DescribeReread) {
+        lock(&self.0.restore_check.rereading).insert(scope.to_owned(), describe);
     }
 
     pub(super) async fn check_for_restore(&self, store: &TimedStore) {
         let RestoreCheck { pending, has_compared, rereading } = &self.0.restore_check;
         let Some(current) = lock(pending).take() else { return };
         let scopes = self.scopes();
-        let is_repaired =
-            has_compared.load(Ordering::Relaxed) && !scopes.is_empty() && scopes.is_subset(&lock(rereading));
+        let all_reread = !scopes.is_empty() && scopes.iter().all(|scope| lock(rereading).contains_key(scope));
+        let is_repaired = has_compared.load(Ordering::Relaxed) && all_reread;
         if compare(store, &current, is_repaired).await.is_err_and(|error| error.is_retryable()) {
             lock(pending).get_or_insert(current);
         } else {

@@ -123,7 +123,9 @@ impl Rewind {
         let server = store.local().server().filter(|_| rereads);
         *flow.rewind_state() = RewindState::Checking { server };
         if server.is_some() {
-            store.local().record_rereading(flow.identifier.scope.as_str());
+            let worker = Arc::downgrade(shared);
+            let describe = move || worker.upgrade().map(|shared| reports::describe_progress(&shared));
+            store.local().record_rereading(flow.identifier.scope.as_str(), Box::new(describe));
         }
         Self { worker: Arc::downgrade(shared) }
     }

@@ -400,6 +400,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn transaction_marker_does_not_advance_the_commit_of_a_partition_that_is_being_rewound() {
+        let any = Amount { messages: 100, bytes: 100 };
+        let mut ledger = Ledger::new(AckSender::new(std::sync::mpsc::channel().0), None, any);
+        ledger.assign("t", 0, StartCheck::Checked);
+        let tp = TopicPartition { topic: "t".into(), partition: 0 };
+        ledger.restart_at(&tp, Some(50), StartCheck::Comparing);
+        ledger.iter_mut().for_each(|partition| partition.seek_with(|_, _| true));
+        ledger.receive("t", Delivery::new(Position::in_log("t", 0, 51), None), Duration::ZERO);
+        assert!(ledger.commit(Duration::ZERO, Duration::ZERO).is_empty());
+        ledger.iter_mut().for_each(|partition| partition.request_commit(25));
+        assert_eq!(ledger.final_commit(&ledger.all(), Duration::ZERO)[0].next.get(), 25);
+    }
+
+    #[test]
     fn partitions_take_turns_when_the_worker_has_one_slot() {
         let mut worker = WorkerConfig::default();
         let many = Amount { messages: 100, bytes: 1 };

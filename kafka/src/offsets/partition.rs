@@ -486,8 +486,14 @@ impl Partition {
         if self.commit_sent_at.is_some_and(|sent| now.saturating_sub(sent) >= COMMIT_RESPONSE_TIMEOUT) {
             self.tracker.abandon_commit();
         }
-        let next = self.tracker.due().filter(|_| now >= self.next_commit_at)?;
+        let next = self.checked(self.tracker.due()).filter(|_| now >= self.next_commit_at)?;
         Some(self.start_commit(next, now, interval))
+    }
+
+    /// Until the check has passed, only a rewound offset is committed. Nothing is settled before that, but a gap in the
+    /// offsets makes a commit `due` too.
+    fn checked(&self, due: Option<NextOffset>) -> Option<NextOffset> {
+        if self.start == StartCheck::Checked { due } else { due.and(self.tracker.requested) }
     }
 
     /// Lets the next commit ignore the commit interval.
@@ -497,7 +503,7 @@ impl Partition {
 
     /// Returns the final commit before the partition is released.
     pub(crate) fn final_commit(&mut self, now: Duration) -> Option<OffsetCommit> {
-        let next = self.tracker.final_commit_due()?;
+        let next = self.checked(self.tracker.final_commit_due())?;
         Some(self.start_commit(next, now, Duration::ZERO))
     }
 
@@ -536,7 +542,7 @@ impl Partition {
 
     /// Returns whether a settled offset is not known to be committed.
     pub(crate) fn has_uncommitted(&self) -> bool {
-        self.tracker.in_flight().is_some() || self.tracker.final_commit_due().is_some()
+        self.tracker.in_flight().is_some() || self.checked(self.tracker.final_commit_due()).is_some()
     }
 
     /// Returns the time at which commits began to fail or to go unanswered, if settled offsets are still uncommitted.

@@ -19,7 +19,7 @@ use crate::flow::{Flow, IsolationPermit, Lease, Starter};
 use crate::handler::{AttemptTimer, Context, Effect, Failure, FailureKind, Run};
 use crate::logs::without_span;
 use crate::message::delivery::Delivery;
-use crate::outbox::lost_jobs::marking_jobs_if;
+use crate::outbox::lost_jobs::marking_jobs;
 use crate::outbox::suppress_if;
 use crate::outcome::{CANCELLED, FailReason, truncate_reason};
 use crate::policy::OnLate;
@@ -215,7 +215,7 @@ pub(in crate::flow) async fn run(
         .reporting_to(&flow.client.activity)
         .with_slot(slot, &gate);
     let run = Caught::new(handler.run_within(context.clone(), claim, &timer)).instrument(span.clone());
-    let run = marking_jobs_if(context.delivery().marks().was_settled, run);
+    let run = marking_jobs(context.delivery().marks().settled_before, run);
     flow.reports.runs.add(1);
     let mut run_result = tokio::select! {
         biased;

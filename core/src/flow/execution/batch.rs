@@ -47,7 +47,7 @@ use crate::flow::{
 use crate::handler::{AttemptTimer, Batch, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards};
 use crate::logs::repeats::log_repeated;
 use crate::message::id::DedupKey;
-use crate::outbox::lost_jobs::marking_jobs_if;
+use crate::outbox::lost_jobs::marking_jobs;
 use crate::outbox::suppress_if;
 use crate::policy::OnLate;
 use crate::unwind::{Caught, drop_caught, panic_text};
@@ -510,7 +510,8 @@ async fn run_handler(
         time_limit: &timer,
     };
     let run = suppress_if(lease.is_rebuilding, Caught::new(handler.run_batch(batch)));
-    let run = marking_jobs_if(contexts.iter().any(|context| context.delivery().marks().was_settled), run);
+    let run =
+        marking_jobs(contexts.iter().find_map(|context| context.delivery().marks().settled_before), run);
     let mut run_result = tokio::select! {
         biased;
         run_result = timer.run(run.instrument(span)) => run_result,

@@ -21,7 +21,7 @@ use crate::handler::{Context, Recovered, Reply, Run};
 use crate::logs::escape::escaped;
 use crate::logs::without_span;
 use crate::message::delivery::Delivery;
-use crate::outbox::lost_jobs::marking_jobs_if;
+use crate::outbox::lost_jobs::marking_jobs;
 use crate::outbox::suppress_if;
 use crate::outcome::FailReason;
 use crate::policy::{OnLate, OnUnknown};
@@ -135,7 +135,7 @@ async fn call_recover(
     let abort_guard = AbortGuard(std::slice::from_ref(&context));
     let span = flow.reports.spans.attempt(claim, delivery);
     let recovery = Caught::new(recover.call(context.clone())).instrument(span.clone());
-    let recovery = marking_jobs_if(delivery.marks().was_settled, recovery);
+    let recovery = marking_jobs(delivery.marks().settled_before, recovery);
     let recovery = suppress_if(lease.is_rebuilding, recovery);
     let mut response = tokio::select! {
         biased;

@@ -96,7 +96,7 @@ impl RewindWatch {
     pub(in crate::flow) fn record_duplicate(&self, flow: &Flow, delivery: &Delivery, handled_at: Timestamp) {
         let is_resent = || delivery.sent_at().is_some_and(|at| at > handled_at.after(CLOCK_SKEW));
         if handled_at.as_micros() >= self.old_before.load(Ordering::Relaxed)
-            || delivery.marks().was_settled
+            || delivery.marks().was_settled()
             || is_resent()
             || delivery.redelivered() == Some(true)
         {

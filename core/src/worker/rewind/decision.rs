@@ -100,7 +100,7 @@ pub(super) fn decide(record: Option<CommitRecord>, facts: &Facts) -> Decision {
     let position = match facts.position {
         Some(position) => position,
         None if is_same_server => return Decision::continue_with(record),
-        None if !facts.expects_position => return Decision::continue_with(renewed),
+        None if !facts.expects_position || facts.is_embedded => return Decision::continue_with(renewed),
         None if record.floor >= record.safe => record.floor,
         None => {
             let gap = Gap::new(record.floor..facts.commit, GapCause::NoPosition);
@@ -223,6 +223,7 @@ mod tests {
                 Facts { expects_position: false, ..facts(None) },
                 "Continue, 7.0@b,50,0,0,1000",
             ),
+            ("7.40,10,0,0,900", Facts { is_embedded: true, ..no_reread(None) }, "Continue, 7.0,50,0,0,1000"),
             (USUAL, same_server(None), "Continue, 7.40@a,10,20,30,900"),
         ];
         for (record, facts, expected) in cases {

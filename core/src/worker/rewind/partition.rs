@@ -57,7 +57,7 @@ pub(super) struct Partition {
     pub(super) stage: Stage,
     /// A read of the store applies to this partition only if it began after this version of the table.
     pub(super) version: u64,
-    /// It is `None` until the store has been read, or if the store refuses that.
+    /// It is `None` until a commit or a read of the store has supplied it.
     pub(super) record: Option<CommitRecord>,
     /// Whether the record has been compared with the store. Outside `Enforce`, messages don't wait for that.
     pub(super) is_compared: bool,
@@ -118,15 +118,17 @@ impl Partition {
         self.is_compared = false;
         self.start = commit.or(self.commit).map(|commit| commit.offset).or(self.start);
         self.commit = commit;
-        self.settled_before = self.settled_before.max(self.offset());
+        let committed_until = commit.and_then(|commit| commit.record).map_or(0, |record| record.until);
         // The adapter knows exactly which messages it has settled itself, so only an inherited `until` marks any.
         if self.record.is_none() {
             self.record = commit.and_then(|commit| commit.record);
-            self.settled_before = self.settled_before.max(self.record.map_or(0, |record| record.until));
+            self.settled_before = self.settled_before.max(committed_until);
         }
         let has_uncommitted = settled_end > self.offset();
         if let Some(record) = &mut self.record {
             record.limit_time(now);
+            // The broker can have a rewound commit that it has not confirmed.
+            record.until = record.until.max(committed_until);
             if has_uncommitted {
                 record.until = record.until.max(settled_end);
             }
@@ -153,6 +155,7 @@ impl Partition {
             self.synced_at = None;
         }
         if let Action::Reread { from } = decision.action {
+            self.settled_before = self.settled_before.max(self.offset());
             self.stage = Stage::Rewinding { record, from, is_lost: decision.is_lost, knows_log_start: false };
             return;
         }
@@ -212,15 +215,16 @@ impl Partition {
         self.synced_at = None;
     }
 
-    /// Returns the record that a commit would carry now.
-    pub(super) const fn current_record(&self) -> Option<CommitRecord> {
+    /// Returns the record that a commit of `offset` would carry.
+    pub(super) const fn record_at(&self, offset: i64) -> Option<CommitRecord> {
         match self.stage {
-            Stage::Rewinding { record, .. } => Some(record),
-            Stage::Unchecked | Stage::Comparing | Stage::Running => self.record,
+            Stage::Rewinding { record, from, knows_log_start: true, .. } if from == offset => Some(record),
+            _ => self.record,
         }
     }
 
-    /// Returns the offset that must be committed although nothing was settled, given the `record` that it would carry.
+    /// Returns the offset that must be committed although nothing was settled. `record` is what a commit of the group's
+    /// offset would carry.
     pub(super) fn due_commit(&self, record: Option<CommitRecord>) -> Option<i64> {
         match self.stage {
             Stage::Rewinding { from, knows_log_start: true, .. } => Some(from),
@@ -269,5 +273,60 @@ impl Partition {
         {
             record.saved = record.saved.max(saved);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: &str = "7.40@a,0,0,0,0";
+    const REWOUND: &str = "7.25@b,0,0,0,0,50";
+
+    fn check(partition: &mut Partition, offset: i64, record: &str) {
+        let commit = GroupOffset { offset, is_own: true, record: CommitRecord::parse(record) };
+        partition.begin_check(Some(commit), 0, Timestamp::MIN);
+    }
+
+    /// Returns a partition that has been told to go back from 50 to 25.
+    fn rewinding() -> Partition {
+        let mut partition = Partition::new("topic", "log", 0);
+        check(&mut partition, 50, OLD);
+        let record = CommitRecord::parse(REWOUND).unwrap();
+        let decision = Decision { action: Action::Reread { from: 25 }, record, is_lost: true, gap: None };
+        partition.apply(&decision, Some(25));
+        partition.stage = Stage::Rewinding { record, from: 25, is_lost: true, knows_log_start: true };
+        partition
+    }
+
+    #[test]
+    fn rewound_record_goes_only_with_the_rewound_offset() {
+        let mut partition = rewinding();
+        assert_eq!(
+            [25, 51].map(|offset| partition.record_at(offset)),
+            [REWOUND, OLD].map(CommitRecord::parse)
+        );
+        partition.confirm_commit(51, CommitRecord::parse(OLD));
+        assert_eq!((partition.progress(), partition.unsaved()), (CheckProgress::Waiting, None));
+        partition.confirm_commit(25, CommitRecord::parse(REWOUND));
+        assert_eq!(partition.progress(), CheckProgress::Passed { offset: Some(25), settled_before: 50 });
+    }
+
+    #[test]
+    fn end_of_a_reread_survives_a_failover_before_its_commit_is_confirmed() {
+        let mut partition = rewinding();
+        partition.end_epoch();
+        check(&mut partition, 25, REWOUND);
+        assert_eq!(partition.record.unwrap().until, 50);
+    }
+
+    #[test]
+    fn offset_beyond_the_end_of_the_log_marks_no_message() {
+        let mut partition = Partition::new("topic", "log", 0);
+        check(&mut partition, 1000, OLD);
+        partition.pass();
+        assert_eq!(partition.progress(), CheckProgress::Passed { offset: Some(1000), settled_before: 0 });
+        partition.observe_dispatch(10, 11, true);
+        assert_eq!((partition.record.unwrap().saved, partition.unsaved()), (10, None));
     }
 }

@@ -11,6 +11,7 @@ use super::partition::Partition;
 use super::rounds::Read;
 use crate::check::hazard::{Hazard, HazardKind};
 use crate::flow::Flow;
+use crate::flow::rewind_state::RewindState;
 use crate::health::IssueKind;
 use crate::message::delivery::Position;
 use crate::process_state::hazards::check_confirmed;
@@ -106,6 +107,25 @@ impl Reported {
         if self.until.is_some_and(|until| shared.flow.clock.monotonic() >= until) {
             *self = Self::default();
             shared.health.issue(IssueKind::LostWrites).clear();
+        }
+    }
+}
+
+/// Completes the sentence about a consumer that rereads, in the store's report of lost outcomes.
+pub(super) fn describe_progress(shared: &Shared) -> &'static str {
+    let table = shared.partitions.table();
+    let is_rereading = |partition: &Partition| partition.record.is_some_and(|record| record.until > 0);
+    match *shared.flow.rewind_state() {
+        RewindState::Stopped { .. } => "has stopped, and its health issue `stopped` has the remedy",
+        _ if !table.reported.gaps.is_empty() => {
+            "can't read all of them again, as its health issue `lost writes` says"
+        }
+        RewindState::Steady { .. } if !table.by_id.values().any(is_rereading) => {
+            "has finished its reread on this replica"
+        }
+        RewindState::Steady { .. } => "is reading their messages again",
+        RewindState::Draining { .. } | RewindState::Checking { .. } => {
+            "is checking which messages to read again"
         }
     }
 }

@@ -203,17 +203,14 @@ async fn read_in_time(shared: &Shared) -> Result<Option<Read>, StoreError> {
     }
 }
 
-/// Lets the waiting partitions go on without a comparison. If the store `is_refused`, no record can be kept up to date.
+/// Lets the waiting partitions go on without a comparison. If the read `is_refused`, only the next save tries again.
 fn pass_unread(shared: &Shared, is_refused: bool) {
     let mut table = shared.partitions.table();
     if is_refused {
         table.read_on = shared.flow.client.store.local().server();
     }
     for partition in table.by_id.values_mut() {
-        if is_refused {
-            partition.record = None;
-            partition.is_compared = true;
-        }
+        partition.is_compared |= is_refused;
         if partition.stage == Stage::Comparing {
             partition.pass();
         }

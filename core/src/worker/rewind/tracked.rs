@@ -94,7 +94,8 @@ impl TrackedPartition {
     #[must_use]
     pub fn due_commit(&self) -> Option<i64> {
         self.with(|shared, partition| {
-            let record = outgoing_record(shared, partition);
+            let offset = partition.offset();
+            let record = outgoing_record(shared, partition, offset);
             partition.due_commit(record)
         })?
     }
@@ -104,7 +105,7 @@ impl TrackedPartition {
     pub fn prepare_commit(&self, offset: i64) -> Option<CommitRecord> {
         self.with(|shared, partition| {
             partition.prepare_commit(offset, shared.flow.clock.wall());
-            outgoing_record(shared, partition)
+            outgoing_record(shared, partition, offset)
         })?
     }
 
@@ -135,9 +136,9 @@ impl Drop for TrackedPartition {
     }
 }
 
-fn outgoing_record(shared: &Shared, partition: &mut Partition) -> Option<CommitRecord> {
+fn outgoing_record(shared: &Shared, partition: &mut Partition, offset: i64) -> Option<CommitRecord> {
     partition.observe_sync(shared.flow.clock.monotonic());
-    let record = partition.current_record()?;
+    let record = partition.record_at(offset)?;
     match shared.partitions.store_kind() {
         StoreKind::Server => Some(record),
         StoreKind::Embedded => Some(CommitRecord::short(record.generation, record.saved, None)),

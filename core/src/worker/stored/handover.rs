@@ -213,7 +213,7 @@ impl Handovers {
         capacity.map_or(Ok(()), Capacity::check).map_err(Obstacle::Full)?;
         let encode = || {
             let mut stored = (flow.dead_letters.originals.to_stored)(delivery.clone());
-            if delivery.marks().was_settled {
+            if delivery.marks().was_settled() {
                 stored = store_settled_mark(stored);
             }
             StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.key(delivery))

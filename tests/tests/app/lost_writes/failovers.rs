@@ -130,6 +130,7 @@ async fn route_without_a_transaction_does_not_prevent_the_reread() {
     site.fail_over(standby);
     site.assert_booked(0..8);
     replica.until("has ended, and all messages before offset 8 are committed again");
+    replica.until("if they are redelivered. The Kafka inbox \"ledger\" ");
     assert!(replica.stop().contains("this consumer rereads"));
 }
 

@@ -16,6 +16,7 @@ async fn consumer_without_a_transaction_reports_its_gap_at_the_failover_and_is_n
 
     site.fail_over(standby);
     replica.until(REPORT);
+    replica.until("Nothing reads the messages of \"ledger\" again");
     let log = replica.stop();
     assert!(log.contains("[0] from offset 2 to 3") && log.contains("does not reread"));
     assert_eq!(runs(&log).len(), 2);
