@@ -232,7 +232,7 @@ pub mod __private {
     pub use crate::process_state::closing::StoreUsers;
     pub use crate::process_state::endpoints::{Endpoint, EndpointReport};
     pub use crate::process_state::hazards::{check_confirmed, confirm};
-    pub use crate::process_state::restores::{describe_reread, report_database_identity};
+    pub use crate::process_state::restores::{describe_rereads, report_database_identity};
     pub use crate::process_state::server::{
         ServerId, may_call_server, on_server, report_server, reported_server, required_server,
     };

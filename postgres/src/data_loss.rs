@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use einmal::__private::{IssueKind, describe_reread};
+use einmal::__private::{IssueKind, describe_rereads};
 use einmal::DedupKey;
 use einmal::claim::{Claim, SettleRequest, Transition};
 use einmal::worker::HealthCell;
@@ -152,10 +152,15 @@ impl LossDetector {
 fn describe(connections: &Connections, key: &DedupKey) -> String {
     const PROCEDURE: &str = "follow \"Restoring your database\" in the manual";
     let scope = key.scope().as_str();
-    let reread = connections.current_server.local().and_then(|local| describe_reread(&local, scope));
-    let consequence = match reread {
-        Some(reread) => format!("The Kafka inbox \"{scope}\" {reread}. For any other source, {PROCEDURE}"),
-        None => format!("Nothing reads the messages of \"{scope}\" again, so {PROCEDURE}"),
+    let rereads =
+        connections.current_server.local().map(|local| describe_rereads(&local)).unwrap_or_default();
+    let consequence = if rereads.is_empty() {
+        format!("Nothing reads the messages of \"{scope}\" again, so {PROCEDURE}")
+    } else {
+        format!(
+            "{} A reread also restores the jobs of its messages. For any other source, {PROCEDURE}",
+            rereads.join(" ")
+        )
     };
     format!(
         "PostgreSQL has lost confirmed outcomes, such as that of {key}, and their IDs run again if they are \

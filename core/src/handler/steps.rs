@@ -152,6 +152,7 @@ impl Steps {
         Fut: Future<Output = Result<T, E>>,
     {
         let mut call = Call::open(self, name).await?;
+        call.restore_lost_start().await?;
         if call.may_have_happened() {
             return Err(call.unknown_effect());
         }
@@ -182,6 +183,7 @@ impl Steps {
         CheckFut: Future<Output = Result<Recovered<T>, CheckError>>,
     {
         let mut call = Call::open(self, name).await?;
+        call.restore_lost_start().await?;
         if call.may_have_happened() {
             let checked = self.invoke(&call, call.step()?, check).await?.map(|value| encode(&value));
             match checked {

@@ -40,11 +40,13 @@ pub fn report_database_identity(local: &LocalState, identity: Identity) {
     *lock(&local.0.restore_check.pending) = Some(identity);
 }
 
-/// Returns what the consumer of `scope` is doing about lost writes, as the rest of a sentence about that consumer.
-/// Returns `None` unless it rereads.
+/// Returns one sentence for each consumer of this process that rereads, which says what it does about lost writes.
 #[must_use]
-pub fn describe_reread(local: &LocalState, scope: &str) -> Option<&'static str> {
-    lock(&local.0.restore_check.rereading).get(scope)?()
+pub fn describe_rereads(local: &LocalState) -> Vec<String> {
+    let sentence = |(scope, describe): (&String, &DescribeReread)| {
+        Some(format!("The Kafka inbox \"{scope}\" {}.", describe()?))
+    };
+    lock(&local.0.restore_check.rereading).iter().filter_map(sentence).collect()
 }
 
 impl LocalState {

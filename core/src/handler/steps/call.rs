@@ -192,11 +192,24 @@ impl<'a> Call<'a> {
         self.state() == Some(StepState::Started)
     }
 
-    /// Like [`was_interrupted`](Self::was_interrupted), but includes a doubt from when the step was repeatable, and a
-    /// start that a failover has lost.
+    /// Like [`was_interrupted`](Self::was_interrupted), but includes a doubt from when the step was repeatable.
     pub(super) fn may_have_happened(&self) -> bool {
-        let may_be_lost = self.steps.journal().lock().may_lack_entries;
-        self.was_interrupted() || (!self.is_done() && (may_be_lost || self.known_doubt().is_some()))
+        self.was_interrupted() || (!self.is_done() && self.known_doubt().is_some())
+    }
+
+    /// Stores the start that a failover may have lost. A redrive and an operator then find it as after a crash.
+    pub(super) fn restore_lost_start(&mut self) -> Pending<'_> {
+        Box::pin(async move {
+            if self.may_be_lost() && !self.is_done() && !self.may_have_happened() {
+                self.check_run()?;
+                self.write(StepState::Started, Bytes::new()).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn may_be_lost(&self) -> bool {
+        self.steps.journal().lock().may_lack_entries
     }
 
     /// Returns what an interrupted step has stored with its start.
@@ -425,11 +438,14 @@ impl<'a> Call<'a> {
 
     /// Quotes no earlier error, because a later attempt may have had its effect without storing one.
     pub(super) fn unknown_effect(&self) -> StepError {
-        self.park(
-            "was interrupted or failed, and must not repeat: if it had no effect, run `einmal force` for this ID and \
-             redrive; if it had, run `einmal complete-step`, or deploy a `run_or_recover` check and redrive without \
-             `force`",
-        )
+        let cause = match self.may_be_lost() {
+            true => "has probably run, like any later step, before a failover lost its record",
+            false => "was interrupted or failed",
+        };
+        self.park(&format!(
+            "{cause}, and must not repeat: if it had no effect, run `einmal force` for this ID and redrive; if it had, \
+             run `einmal complete-step`, or deploy a `run_or_recover` check and redrive without `force`"
+        ))
     }
 
     fn missing_result(&self, problem: &str) -> StepError {

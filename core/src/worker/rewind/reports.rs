@@ -75,7 +75,7 @@ impl Reported {
             ),
             None if has_moved && decision.action == Action::Continue => {
                 tracing::info!(
-                    "the store has a new server, and {partition} continues at its committed offset"
+                    "the store has restarted or failed over, and {partition} continues at its committed offset"
                 );
             }
             None => {}
@@ -154,7 +154,9 @@ pub(super) fn log_reread(partition: &Partition, from: i64, is_lost: bool) {
             "the store has lost writes, so {offsets} is read again. The lost messages repeat their calls to other systems"
         );
     } else {
-        tracing::info!("the store has a new server, so {offsets} is read again, in case it has lost writes");
+        tracing::info!(
+            "the store has restarted or failed over, so {offsets} is read again, in case it has lost writes"
+        );
     }
 }
 

@@ -13,7 +13,7 @@ use sqlx::Connection;
 use super::program::{Event, Kind, Program, runs};
 use super::site::{Site, event, send};
 
-const CHECKS: &str = "the store has a new server";
+const CHECKS: &str = "the store has restarted or failed over";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_and_switchover_reread_only_duplicates() {

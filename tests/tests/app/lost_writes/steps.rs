@@ -1,5 +1,9 @@
 //! A step that runs at most once does not repeat after a failover, and is not interrupted by a restart.
 
+use einmal::__private::complete_step;
+use einmal::operator::{Actor, Decided, Operator};
+use einmal::{DedupKey, MessageId, Scope};
+use einmal_app::store;
 use einmal_test_support::example::until;
 use sqlx::Connection;
 
@@ -57,6 +61,16 @@ async fn jobs_of_a_lost_message_park_too() {
     let log = replica.stop();
     let mails = ["mailed sent 0.", "mailed attached 0.", "mailed sent 1.", "mailed attached 1."];
     assert_eq!(mails.map(|line| log.matches(line).count()), [1; 4]);
+    assert!(log.contains("before a failover lost its record") && !log.contains("Nothing reads"));
+
+    // An operator can resolve each step, and a plain redrive would find it too.
+    let operator = Operator::new(store::postgres(&site.setup.database).await.unwrap());
+    for id in ["sent 0", "attached 0"] {
+        let key = DedupKey::new(Scope::new("jobs:mails").unwrap(), MessageId::new(id).unwrap());
+        let decided =
+            complete_step(&operator, &key, "mail", "null", &Actor::new("test", "it was sent")).await;
+        assert!(!matches!(decided.unwrap(), Decided::Refused(_)));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
