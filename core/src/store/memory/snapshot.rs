@@ -16,7 +16,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 ///
 /// # Errors
 /// When the records exceed the store's limits.
-pub fn snapshot(store: &MemoryStore, clock: Arc<dyn crate::Clock>) -> Result<MemoryStore, StoreError> {
+pub fn snapshot(store: &MemoryStore, clock: Arc<dyn crate::clock::Clock>) -> Result<MemoryStore, StoreError> {
     let copy = MemoryStore {
         queues: Arc::new(MemoryQueues(Mutex::new(lock(&store.queues.0).clone()))),
         steps: Arc::new(Mutex::new(lock(&store.steps).clone())),

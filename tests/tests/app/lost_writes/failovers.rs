@@ -106,7 +106,7 @@ async fn reassigned_partition_is_reread_although_the_standby_lacks_its_first_pos
     let broker = site.proxy_broker().await;
     broker.delay(&[Api::JoinGroup]);
     let mut replicas = [site.spawn()];
-    replicas[0].until("the service has started");
+    replicas[0].until("waiting for partitions");
     let standby = site.server.standby();
     let _blocker = site.server.block_saves().await;
     broker.resume();
