@@ -306,7 +306,7 @@ impl<'a> OperatorAgent<'a> {
                 redrive::execute_redrives(&self.operator, flow, &self.holder, self.shared.has_order);
             let result = match has_redrive {
                 // Another server may lack a part of the progress, so the redrive resumes from what that has stored.
-                true => local.while_on(local.server(), execute).await.unwrap_or(Ok(())),
+                true => local.while_on(local.server(), Box::pin(execute)).await.unwrap_or(Ok(())),
                 false => Ok(()),
             };
             let reason = result.err().map(|error| format!("a redrive is waiting for the store: {error}"));

@@ -258,7 +258,7 @@ impl Consumer {
             let offset = start.max(*next);
             *next = offset + 1;
             epoch.first_read.get_or_insert(offset);
-            let id = self.run.broker().partitions[number].log[offset as usize];
+            let id = self.run.broker().partitions[number].log[usize::try_from(offset).unwrap()];
             checks::on_dispatch(&self.run, id);
             let mut delivery =
                 Delivery::new(Position::in_log(TOPIC, number as i32, offset), Some(id.to_string().into()))

@@ -44,7 +44,8 @@ pub(super) fn grant_if_absent(
     offsets: Range<i64>,
     exemption: Exemption,
 ) {
-    let ids = run.broker().partitions[partition].log[offsets.start as usize..offsets.end as usize].to_vec();
+    let [start, end] = [offsets.start, offsets.end].map(|offset| usize::try_from(offset).unwrap());
+    let ids = run.broker().partitions[partition].log[start..end].to_vec();
     let rows = BTreeSet::from_iter(server.tables().rows.iter().copied());
     for id in ids.into_iter().filter(|id| !rows.contains(id) && !waits_in_store(server, *id)) {
         grant(run, id, exemption);
