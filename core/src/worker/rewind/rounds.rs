@@ -68,11 +68,14 @@ impl Read {
         let is_new_store = is_confirmed(HazardKind::NewStore);
         let decide = |partition: &Partition| {
             let generation = self.log(flow, partition).map_or(0, |log| log.generation);
+            // Without a server in the record, only this process knows that the row has just existed.
+            let has_seen_store =
+                partition.is_compared || partition.record.is_some_and(|record| record.server.is_some());
             let facts = Facts {
                 commit: partition.offset(),
                 position: self.position(flow, partition),
                 generation: self.owner ^ u64::from(generation),
-                expects_position: generation == 0 && !is_new_store,
+                expects_position: generation == 0 && !is_new_store && has_seen_store,
                 server: state.server(),
                 is_embedded: kind == StoreKind::Embedded,
                 is_enforced: flow.mode.get().is_enforced(),
