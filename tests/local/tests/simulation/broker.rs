@@ -54,6 +54,7 @@ pub(crate) struct Broker {
     pub(crate) has_format: bool,
     pub(crate) has_expiry: bool,
     pub(crate) has_keyless: bool,
+    pub(crate) shares_missing_key: bool,
     /// Whether some deliveries are near their limit, so that ordered ones move into the store before they run.
     pub(crate) has_delivery_limit: bool,
     pub(crate) messages: Vec<Message>,
@@ -150,6 +151,15 @@ impl Ack for CheckedAck {
 
 impl Broker {
     fn read(&self, partition: usize, offset: usize) -> Delivery {
+        let record = self.record(partition, offset);
+        if self.shares_missing_key && partition == 0 {
+            einmal::__private::sharing_missing_key(record)
+        } else {
+            record
+        }
+    }
+
+    fn record(&self, partition: usize, offset: usize) -> Delivery {
         let ids = &self.partitions[partition].log[offset];
         let position = Position::in_log("topic", partition as i32, offset as i64);
         let expires_at = ids.first().copied().and_then(crate::expiry::expires_at).filter(|_| self.has_expiry);

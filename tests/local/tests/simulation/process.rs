@@ -321,7 +321,7 @@ impl App {
         }
     }
 
-    /// Stops at the first failure, as a batch handler must to keep a lane's order.
+    /// Stops at the first failure, as a batch handler must if it relies on another order than that of keys.
     pub(crate) async fn handle_batch(self, batch: Vec<Context>) -> Result<einmal::Answers, Failure> {
         let Self { world, process } = &self;
         process.state().running_handlers += 1;
@@ -379,7 +379,10 @@ impl App {
                 }
             };
             results.push(result);
-            if results.last().is_some_and(Result::is_err) {
+            let may_continue = world.scenario.shares_missing_key
+                && world.scenario.inbox.is_none()
+                && world.scenario.has_key(message);
+            if results.last().is_some_and(Result::is_err) && !may_continue {
                 break;
             }
         }

@@ -6,7 +6,7 @@
 //! - While a bug lasts, all messages complete that are not behind it, and new messages of other keys are not delayed.
 //! - Once the bug is fixed, the rest completes without a redrive.
 //! - With `order_by_key`, no message gets its outcome before an operator has archived the dead letters ahead of it,
-//!   unless they have expired.
+//!   unless they have expired or only share the missing key.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -68,7 +68,8 @@ pub(crate) fn check_dead_letter(world: &World, id: usize, runs: usize, has_snooz
 
 /// Checks that the outcome of `id` has not passed a dead letter that holds its key.
 pub(crate) fn check_held_key(world: &World, id: usize) {
-    if !world.scenario.holds_keys() {
+    let has_own_key = world.broker.lock().unwrap().messages[id].key != 0;
+    if !world.scenario.holds_keys() || !has_own_key {
         return;
     }
     let is_holding = |earlier: &usize| {

@@ -24,6 +24,8 @@ use crate::process::Process;
 use crate::retries::Ending;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
+/// The lower seeds have no shared key.
+const FIRST_SEED_WITH_SHARED_KEY: u64 = 256;
 
 /// The settings that the seed chooses.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +34,9 @@ pub(crate) struct Scenario {
     pub(crate) lanes: Lanes,
     /// Whether `order_by_key` replaces `Lanes::Key`. The messages of key 0 then have no key, or an empty one.
     pub(crate) orders_by_key: bool,
+    /// Whether the messages without a key in partition 0 share one, as those of a queue do. A batch handler then
+    /// continues after a failure.
+    pub(crate) shares_missing_key: bool,
     pub(crate) limits: Limits,
     pub(crate) pipeline: usize,
     pub(crate) lease: Duration,
@@ -57,9 +62,14 @@ impl Scenario {
     pub(crate) const fn lane(&self, message: Message) -> Option<usize> {
         match self.lanes {
             Lanes::Partition if self.retries.is_some() => message.lane(Lanes::Key),
-            Lanes::Key if self.orders_by_key && message.key == 0 && self.retries.is_some() => None,
+            Lanes::Key if !self.has_key(message) && self.retries.is_some() => None,
             lanes => message.lane(lanes),
         }
+    }
+
+    /// Returns whether `message` has a key of its own, or shares the missing one.
+    pub(crate) const fn has_key(&self, message: Message) -> bool {
+        !self.orders_by_key || message.key != 0 || (self.shares_missing_key && message.partition == 0)
     }
 
     pub(crate) const fn holds_keys(&self) -> bool {
@@ -126,6 +136,7 @@ impl World {
             has_batch_handler: inbox.map_or(one_of(&[0, 0, 1]) == 1, |inbox| inbox.style == Style::Batch),
             has_outbox: one_of(&[0, 1]) == 1,
             orders_by_key: seed % 13 >= 5,
+            shares_missing_key: seed >= FIRST_SEED_WITH_SHARED_KEY,
             has_expiry: seed % 11 >= 8,
             has_skips: seed % 19 >= 6,
             rebuilds: seed % 5 == 2,
@@ -137,6 +148,7 @@ impl World {
             controls: Controls::from_seed(seed, retries.is_none()),
         };
         scenario.orders_by_key &= scenario.lanes == Lanes::Key;
+        scenario.shares_missing_key &= scenario.orders_by_key;
         let clock = Arc::new(SimClock {
             start: Instant::now(),
             random: Arc::new(Mutex::new(random)),
@@ -153,6 +165,7 @@ impl World {
                 has_expiry: scenario.has_expiry,
                 has_delivery_limit: retries.is_some() && seed % 4 == 1,
                 has_keyless: scenario.orders_by_key,
+                shares_missing_key: scenario.shares_missing_key,
                 ..Broker::default()
             }),
             history: Mutex::default(),
