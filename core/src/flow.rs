@@ -4,6 +4,7 @@
 //! | step | module |
 //! |---|---|
 //! | Decode the message, and wait until it may start. | `admission` |
+//! | Decide its lane, and the ordering key that it holds. | `ordering` |
 //! | 1. Claim a batch of keys. A single message is a batch of one. | `claim` |
 //! | 2a. Without a claim, replay the stored outcome or wait. | `claim::unclaimed` |
 //! | 2b. With a claim, run the handler. | `execution` |
@@ -15,7 +16,7 @@
 //! For the consumer of a log, `positions` saves how far it has come, and `rewind_state` holds it back on a new server.
 //!
 //! In this module, "settle" means letting the adapter ack a message or commit its offset, and "write" means a call to
-//! the store. A "key" is the scoped ID of a message, and not its ordering key.
+//! the store. A "key" is the scoped ID of a message, and not its ordering key, except in `ordering`.
 
 pub(crate) mod admission;
 pub(crate) mod claim;
@@ -24,6 +25,7 @@ pub(crate) mod execution;
 mod handle;
 mod message;
 mod modes;
+pub(crate) mod ordering;
 pub(crate) mod outcome;
 pub(crate) mod positions;
 pub(crate) mod reports;
@@ -40,6 +42,7 @@ use self::execution::batch::outage::TotalOutage;
 use self::execution::batch::searches::Searches;
 use self::execution::rebuild;
 use self::execution::replay::ReplayGuard;
+use self::ordering::OrderRule;
 use self::outcome::retries;
 use self::positions::Positions;
 use self::rewind_state::RewindCell;
@@ -60,8 +63,8 @@ pub(crate) use claim::unclaimed::{count_duplicate, dispose, reject};
 pub(crate) use execution::attempt::AttemptError;
 pub(crate) use execution::isolation::IsolationPermit;
 pub(crate) use execution::start::Starter;
-pub(crate) use handle::{Caller, Handled, Signals, after_conflict, handle, identify};
-pub(crate) use message::Message;
+pub(crate) use handle::{Caller, Handled, Signals, after_conflict, decode, handle, identify};
+pub(crate) use message::{LoadedMessage, Message};
 pub(crate) use modes::{SHORT_TIMEOUT, count_missing_key, lease_without_key};
 pub(crate) use outcome::completion::Completion;
 pub(crate) use outcome::dead_letters::{Originals, Publisher, Routes};
@@ -83,8 +86,7 @@ pub(crate) struct Flow {
     pub(crate) retry_rejected: bool,
     /// Whether the messages come from the user's own loop, which reports no rebalances.
     pub(crate) is_own_loop: bool,
-    /// The ordering key that counts as no key, because it is the address of the whole queue or stream.
-    pub(crate) ignored_key: Option<Arc<str>>,
+    pub(crate) order_rule: OrderRule,
 
     // The identity of messages.
     pub(crate) identifier: Identifier,

@@ -18,7 +18,7 @@ use crate::message::delivery::{Delivery, Position};
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::marks::restore_settled_mark;
-use crate::message::stand_in;
+use crate::message::stand_in::StandInId;
 use crate::outbox::Content;
 use crate::store::queue::{EntryId, QueueName};
 
@@ -114,9 +114,11 @@ impl DecodedEntry {
             .with_part(part.map(|part| *part))
             .with_key(record_key.or(ordering_key))
             .with_headers(headers.collect());
-        let has_stand_in_id =
-            key_and_fingerprint.as_ref().is_some_and(|(key, _)| stand_in::is_stand_in(key.id().as_str()));
-        let delivery = if has_stand_in_id { stand_in::restore(delivery) } else { delivery };
+        let stand_in = key_and_fingerprint.as_ref().and_then(|(key, _)| StandInId::parse(key.id().as_str()));
+        let delivery = match stand_in {
+            Some(id) => id.restore(delivery),
+            None => delivery,
+        };
         Some(Self {
             delivery: restore_settled_mark(delivery),
             key_and_fingerprint,

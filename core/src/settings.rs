@@ -9,6 +9,7 @@ use crate::error::InvalidSetting;
 use crate::flow::admission::control::{ControlSettings, PauseState};
 use crate::flow::claim::single_write::InboxMode;
 use crate::flow::execution::rebuild::{Log, Rebuilding};
+use crate::flow::ordering::{KeyChoice, OrderRule};
 use crate::flow::outcome::hook::DeadLetterHook;
 use crate::flow::outcome::retries::resolve::{RetryChoices, Runner, StoreSupport, resolve};
 use crate::flow::{
@@ -77,6 +78,8 @@ pub struct Settings {
     /// Only a worker's builder sets this.
     pub(crate) retry_setup: RetryChoices,
     pub(crate) ignored_key: Option<Arc<str>>,
+    /// Only a worker's builder sets this.
+    pub(crate) key_choice: KeyChoice,
     pub(crate) log: Option<Arc<dyn Log>>,
     /// Only a worker's builder sets this.
     pub(crate) rebuilding: Option<Arc<Rebuilding>>,
@@ -110,6 +113,7 @@ impl Default for Settings {
             runner: Runner::default(),
             retry_setup: RetryChoices::default(),
             ignored_key: None,
+            key_choice: KeyChoice::default(),
             log: None,
             rebuilding: None,
         }
@@ -478,7 +482,11 @@ impl Settings {
             retries,
             batches: BatchState { has_chosen_size: self.policy.set.batch.is_some(), ..BatchState::default() },
             is_own_loop: self.runner == Runner::OwnLoop,
-            ignored_key: self.ignored_key,
+            order_rule: OrderRule {
+                choice: self.key_choice,
+                is_strict: retries.is_strict,
+                overtakes: retries.durable.is_some_and(|durable| durable.overtake),
+            },
         })
     }
 }

@@ -63,7 +63,6 @@ use intake::budget::Budget;
 use lifecycle::tasks::Tasks;
 use operator_agent::OperatorAgent;
 use processing::fair_semaphore::FairSemaphore;
-use processing::ordering::OrderRule;
 use processing::slow_lanes::SlowLanes;
 use reports::blocked_partitions::BlockedPartitions;
 use reports::summary::{Counters, DuplicateCounter};
@@ -71,13 +70,13 @@ use tokio::sync::mpsc::{Receiver, Sender};
 
 pub use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
 pub use crate::flow::execution::rebuild::Rebuild;
+pub use crate::flow::ordering::Lanes;
 pub use crate::flow::outcome::retries::DurableRetries;
 pub use crate::health::{Health, HealthCell};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 pub use config::{Limits, WorkerConfig};
 pub use input::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
 pub use lifecycle::member::Member;
-pub use processing::ordering::Lanes;
 pub(crate) use reports::summary::FinalResult;
 pub use reports::summary::Summary;
 
@@ -158,7 +157,6 @@ struct Shared {
     broker_lanes: AtomicUsize,
     /// Whether each of those, and each run of stored messages, has a handler of its own.
     has_enough_handlers: Arc<AtomicBool>,
-    order_rule: OrderRule,
     /// `None` if the user has chosen an order, or if the handler takes batches, which need partition lanes.
     blocked_partitions: Option<BlockedPartitions>,
     /// Whether messages with the same key have an order, which a redrive must keep.
@@ -261,14 +259,13 @@ impl Worker {
         config: WorkerConfig,
     ) -> Result<Self, InvalidSetting> {
         let handler = Arc::<H>::clone(&idempotent.handler);
-        Self::from_flow(Arc::clone(&idempotent.flow), handler, config, OrderRule::default())
+        Self::from_flow(Arc::clone(&idempotent.flow), handler, config)
     }
 
     fn from_flow(
         flow: Arc<Flow>,
         handler: Arc<dyn Run>,
         config: WorkerConfig,
-        order_rule: OrderRule,
     ) -> Result<Self, InvalidSetting> {
         let limits = config.limits;
         within("limits.deliveries", &limits.deliveries, 1..=1_000_000)?;
@@ -289,7 +286,7 @@ impl Worker {
             is_routed: handler.has_routes(),
         });
         let slots = Arc::new(Semaphore::new(limits.handlers));
-        let by_partition = order_rule.orders_by_key();
+        let by_partition = flow.order_rule.orders_by_key();
         let fair = |permits| FairSemaphore::new(permits, Arc::clone(&flow.clock), by_partition);
         if by_partition {
             flow.tx.share.divide_by_partition();
@@ -299,8 +296,7 @@ impl Worker {
             small_batch_warning: Once::new(),
             start_check: StartCheck::default(),
             partitions: rewind::Partitions::default(),
-            order_rule: order_rule.clone(),
-            blocked_partitions: (order_rule.is_partition_by_default() && batch.is_none())
+            blocked_partitions: (flow.order_rule.is_partition_by_default() && batch.is_none())
                 .then(BlockedPartitions::default),
             handler,
             budget: Arc::new(Budget::new(limits, health.clone())),
@@ -311,7 +307,7 @@ impl Worker {
             slow_lanes: SlowLanes::new(limits.handlers, fair),
             broker_lanes: AtomicUsize::new(0),
             has_enough_handlers: Arc::default(),
-            handover: handover::Handovers::new(&flow, config.lanes, order_rule),
+            handover: handover::Handovers::new(&flow, config.lanes),
             handlers: limits.handlers,
             counters: Arc::new(Counters::new(&flow.client.scope_label)),
             health,

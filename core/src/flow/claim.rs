@@ -19,7 +19,7 @@ use self::single_write::{ClaimKind, traceable};
 use super::disposition::{Later, Settled};
 use super::execution::batch::BatchRole;
 use super::outcome::retries::{first_attempt, plan};
-use super::{Flow, IsolationPermit, Lease, Message, Order, modes};
+use super::{Flow, IsolationPermit, Lease, LoadedMessage, Order, modes};
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Phase, Stage, Token};
 use crate::error::StoreError;
 use crate::message::delivery::Position;
@@ -60,7 +60,7 @@ pub(crate) enum NoLease {
 /// The work that a claim is for.
 #[derive(Clone, Copy)]
 pub(crate) enum Subject<'a> {
-    Message(&'a Message),
+    Message(LoadedMessage<'a>),
     /// A call of `Idempotent::run`, which has no message.
     Work(&'a Identity),
 }
@@ -68,7 +68,7 @@ pub(crate) enum Subject<'a> {
 impl<'a> Subject<'a> {
     fn identity(self) -> Option<&'a Identity> {
         match self {
-            Self::Message(message) => message.identity(),
+            Self::Message(message) => message.state.identity(),
             Self::Work(identity) => Some(identity),
         }
     }
@@ -85,7 +85,7 @@ impl<'a> Subject<'a> {
         self.identity().map(|identity| &identity.key)
     }
 
-    pub(super) const fn message(self) -> Option<&'a Message> {
+    pub(super) const fn message(self) -> Option<LoadedMessage<'a>> {
         if let Self::Message(message) = self { Some(message) } else { None }
     }
 
@@ -94,7 +94,7 @@ impl<'a> Subject<'a> {
     }
 
     fn queued(self) -> Option<&'a Arc<QueuedEntry>> {
-        self.message()?.queued()
+        self.message()?.state.queued()
     }
 
     pub(super) fn position(self) -> Option<Position> {
@@ -220,7 +220,7 @@ async fn request_claims(
         }
         let claimed = claim.map(|claim| new_lease(flow, mode, subject, claim, kind, sent_at));
         let mut lease = modes::apply_to_claim(flow, mode, subject, claimed)?;
-        lease.eta = subject.message().and_then(|message| celery::eta(&message.delivery));
+        lease.eta = subject.message().and_then(|message| celery::eta(message.delivery));
         lease.is_rebuilding = were_handled.get(index) == Some(&true);
         if subject.queued().is_some_and(|entry| entry.has_other_source) {
             lease.batch_role = BatchRole::Single;
@@ -402,7 +402,8 @@ fn new_lease(
         message.mark_interrupted();
     }
     let has_lost_outcome = subject.message().is_some_and(|message| message.delivery.marks().was_settled());
-    claim.interrupted |= has_lost_outcome || subject.message().is_some_and(Message::was_interrupted);
+    claim.interrupted |=
+        has_lost_outcome || subject.message().is_some_and(|message| message.was_interrupted());
     if let Some(message) = subject.message() {
         plan::set_failure_rules(flow, message, &mut claim);
     }

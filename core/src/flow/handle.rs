@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::admission::decode;
 use super::claim::Claimed;
 use super::claim::single_write::promote::{self, Purpose};
 use super::claim::stand_in;
@@ -13,11 +14,14 @@ use super::execution::batch::BatchRole;
 use super::outcome::end::AttemptEnd;
 use super::outcome::failure;
 use super::write::commit::count_conflict;
-use super::{AttemptError, CommitResult, Completion, Flow, Lease, Message, SHORT_TIMEOUT, Starter};
+use super::{
+    AttemptError, CommitResult, Completion, Flow, Lease, LoadedMessage, Message, SHORT_TIMEOUT, Starter,
+};
 use crate::activity::Wait;
 use crate::cancellation::Stop;
 use crate::clock::{jittered, timeout};
 use crate::handler::Run;
+use crate::message::delivery::Delivery;
 use crate::message::identify::NotNow;
 use crate::mode::Mode;
 use crate::policy::Backoff;
@@ -28,29 +32,52 @@ const CONTENTION_BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(1), 
 const LASTING_CONFLICT_BACKOFF: Backoff = Backoff::doubling(CONTENTION_BACKOFF.max, Duration::from_secs(10));
 const CANCELLED: AttemptError = AttemptError::Stopped(Unsettled::Cancelled);
 
-/// Determines the key of `message` before its claim. Only `Enforce` waits the full timeout for an ID lookup, but
-/// every mode waits for the format.
+/// Decodes the `delivery` of `message`, which has lost its view while it was stored or offloaded. Every mode waits for
+/// the format.
+pub(crate) async fn decode(
+    flow: &Flow,
+    message: &mut Message,
+    delivery: &Delivery,
+    stop: Stop<'_>,
+) -> Result<Delivery, Unsettled> {
+    message.forget_sharing();
+    let _decoding = message.queued().map(|entry| entry.ticket.decoding(&*flow.clock));
+    let decoded = look_up(flow, flow.client.call_timeout(), stop, decode::one_event(flow, delivery)).await?;
+    decoded.map_err(Unsettled::NoIdNow)
+}
+
+/// Determines the key of `message` from its decoded `delivery`, before its claim. Only `Enforce` waits the full timeout
+/// for an ID lookup.
 pub(crate) async fn identify(
     flow: &Flow,
     mode: Mode,
     message: &mut Message,
+    delivery: &Delivery,
     stop: Stop<'_>,
 ) -> Result<(), Unsettled> {
-    let must_wait = |message: &Message| mode.is_enforced() || message.awaits_decoding(flow);
     let mut limit = flow.client.call_timeout();
-    if !must_wait(message) {
+    if !mode.is_enforced() {
         limit = limit.min(SHORT_TIMEOUT);
     }
-    let found = tokio::select! {
-        biased;
-        found = timeout(&*flow.clock, limit, message.identify(flow)) => found,
-        () = stop.requested() => return Err(Unsettled::Cancelled),
-    };
-    let found = found.unwrap_or_else(|| Err(NotNow::new(format!("no response within {limit:?}"))));
-    match found {
-        Err(not_now) if must_wait(message) => Err(Unsettled::NoIdNow(not_now)),
+    match look_up(flow, limit, stop, message.identify(flow, delivery)).await? {
+        Err(not_now) if mode.is_enforced() => Err(Unsettled::NoIdNow(not_now)),
         _ => Ok(()),
     }
+}
+
+/// Awaits `lookup` for at most `limit`. The outer error means that it was stopped.
+async fn look_up<T>(
+    flow: &Flow,
+    limit: Duration,
+    stop: Stop<'_>,
+    lookup: impl Future<Output = Result<T, NotNow>>,
+) -> Result<Result<T, NotNow>, Unsettled> {
+    let found = tokio::select! {
+        biased;
+        found = timeout(&*flow.clock, limit, lookup) => found,
+        () = stop.requested() => return Err(Unsettled::Cancelled),
+    };
+    Ok(found.unwrap_or_else(|| Err(NotNow::new(format!("no response within {limit:?}")))))
 }
 
 /// The result of [`handle`].
@@ -96,7 +123,7 @@ impl Caller for () {}
 pub(crate) async fn handle(
     flow: &Arc<Flow>,
     handler: &dyn Run,
-    message: &Message,
+    message: LoadedMessage<'_>,
     mut claimed: Claimed,
     signals: Signals<'_>,
     caller: &mut impl Caller,
@@ -109,7 +136,7 @@ pub(crate) async fn handle(
             Ok(lease) => lease,
             Err(unclaimed) => break unclaimed,
         };
-        let recorder = Recorder::new(flow, message, &lease);
+        let recorder = Recorder::new(flow, message.state, &lease);
         let end = run_and_commit(flow, handler, message, lease, signals, caller, conflicts).await;
         let mut lease = match end {
             RunEnd::Succeeded(handled) => {
@@ -199,19 +226,19 @@ enum RunEnd {
 async fn run_and_commit(
     flow: &Arc<Flow>,
     handler: &dyn Run,
-    message: &Message,
+    message: LoadedMessage<'_>,
     mut lease: Lease,
     signals: Signals<'_>,
     caller: &mut impl Caller,
     conflicts: u32,
 ) -> RunEnd {
     if let Some(problem) = message.id_problem().filter(|_| lease.is_enforced()) {
-        let refusal = stand_in::refuse(flow, &mut lease, &message.delivery, signals.stop, problem);
+        let refusal = stand_in::refuse(flow, &mut lease, message.delivery, signals.stop, problem);
         return RunEnd::Failed(lease, refusal);
     }
     let ran = tokio::select! {
         biased;
-        ran = attempt(flow, handler, &mut lease, &message.delivery, signals.stop, signals.starter) => ran,
+        ran = attempt(flow, handler, &mut lease, message.delivery, signals.stop, signals.starter) => ran,
         () = caller.cancelled() => Err(CANCELLED),
     };
     let mut completion = match ran {

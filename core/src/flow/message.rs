@@ -1,32 +1,35 @@
-//! A delivery on its way through the flow, together with its identity and the queue entry that it came from, if any.
+//! What the flow knows about a delivery: its identity, its order, and the queue entry that it came from, if any.
+//!
+//! The delivery itself is not part of a [`Message`], because a worker drops the content of messages that wait. Whatever
+//! claims or runs a message takes a [`LoadedMessage`].
 //!
 //! Invariant: A delivery is identified once, before its claim.
 //! Tested by `every_message_runs_when_the_id_source_works_only_once_per_delivery`.
 
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures_util::FutureExt;
 
 use super::Flow;
-use super::admission::decode;
 use super::claim::stand_in;
 use super::execution::batch::routes::Sharing;
+use super::ordering::{LaneKind, OrderingKey};
 use crate::handler::Run;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::DedupKey;
 use crate::message::identify::{Identified, Identity, NoId, NotNow};
+use crate::message::stand_in::{StandInId, StandInKey};
 use crate::store::queue::History;
 use crate::store::queued_entry::QueuedEntry;
 
 pub(crate) struct Message {
-    pub(crate) delivery: Delivery,
+    order: OrderingKey,
     tracks_origin: bool,
     /// Whether no worker runs it, so that its sender or the user's code decides when it is tried again.
     pub(crate) is_retried_by_caller: bool,
-    /// Whether its whole partition or queue waits while it waits in its worker.
-    pub(crate) blocks_partition: bool,
     /// Set only once. `None` until the ID lookup has responded.
     identified: Option<Identified>,
     stand_in: StandIn,
@@ -52,26 +55,46 @@ pub(crate) struct Message {
     retry_history: Mutex<Option<Box<History>>>,
 }
 
+/// A message together with its delivery, which is in memory and decoded.
+#[derive(Clone, Copy)]
+pub(crate) struct LoadedMessage<'a> {
+    pub(crate) state: &'a Message,
+    pub(crate) delivery: &'a Delivery,
+}
+
+impl Deref for LoadedMessage<'_> {
+    type Target = Message;
+
+    fn deref(&self) -> &Message {
+        self.state
+    }
+}
+
+impl LoadedMessage<'_> {
+    /// Returns what the message's route means for a shared transaction.
+    pub(crate) fn sharing(self, router: &dyn Run) -> Sharing {
+        *self.state.sharing.get_or_init(|| Sharing::new(router, self.delivery))
+    }
+}
+
 /// How a message relates to a [stand-in ID](stand_in).
 enum StandIn {
-    /// It gets one if it needs one.
-    Allowed,
-    Forbidden,
+    /// It has none, but gets one if it turns out to need one.
+    None,
     /// It was stored under this one, and has yet to be identified again.
-    Stored(Box<DedupKey>),
+    Stored(Box<StandInKey>),
     /// Its identity is one, because of this problem.
     Assigned(Box<str>),
 }
 
 impl Message {
-    pub(crate) const fn new(delivery: Delivery) -> Self {
+    pub(crate) const fn new(order: OrderingKey) -> Self {
         Self {
-            delivery,
+            order,
             tracks_origin: true,
             is_retried_by_caller: false,
-            blocks_partition: false,
             identified: None,
-            stand_in: StandIn::Allowed,
+            stand_in: StandIn::None,
             adopted_fingerprint: OnceLock::new(),
             sharing: OnceLock::new(),
             queued: None,
@@ -86,21 +109,27 @@ impl Message {
     }
 
     /// Creates a message that was read from the store's queue, where its identity was stored with it.
-    pub(crate) fn from_queue(delivery: Delivery, identity: Identity, entry: Arc<QueuedEntry>) -> Self {
-        let message = Self::new(delivery);
-        if entry.has_stand_in_id {
-            return Self {
-                stand_in: StandIn::Stored(Box::new(identity.key)),
-                queued: Some(entry),
-                ..message
-            };
+    pub(crate) fn from_queue(order: OrderingKey, identity: Identity, entry: Arc<QueuedEntry>) -> Self {
+        let message = Self::new(order);
+        match entry.stand_in.clone() {
+            Some(key) => Self { stand_in: StandIn::Stored(Box::new(key)), queued: Some(entry), ..message },
+            None => Self { identified: Some(Ok(identity)), queued: Some(entry), ..message },
         }
-        Self { identified: Some(Ok(identity)), queued: Some(entry), ..message }
     }
 
-    /// For a message that can't wait in the store.
-    pub(crate) fn without_stand_in(self) -> Self {
-        Self { stand_in: StandIn::Forbidden, ..self }
+    /// Pairs the message with its decoded `delivery`.
+    pub(crate) const fn with<'a>(&'a self, delivery: &'a Delivery) -> LoadedMessage<'a> {
+        LoadedMessage { state: self, delivery }
+    }
+
+    pub(crate) const fn order(&self) -> OrderingKey {
+        self.order
+    }
+
+    /// Returns whether its whole partition or queue waits while it waits in its worker. The user's own loop may await
+    /// each call, whatever its lanes are.
+    pub(super) fn blocks_partition(&self, flow: &Flow) -> bool {
+        !self.is_queued() && (flow.is_own_loop || self.order.lane == LaneKind::Partition)
     }
 
     /// For a caller that records the origin itself.
@@ -108,45 +137,29 @@ impl Message {
         Self { tracks_origin: false, ..self }
     }
 
-    /// Returns whether the delivery lacks its view, as it does after it was stored or offloaded. It must not be claimed
-    /// until it is [identified](Self::identify) again.
-    pub(crate) fn awaits_decoding(&self, flow: &Flow) -> bool {
-        flow.identifier.must_decode(&self.delivery) || self.delivery.unloaded_original().is_some()
-    }
-
-    /// Determines the view, the key and the fingerprint, unless they are already known.
-    pub(crate) async fn identify(&mut self, flow: &Flow) -> Result<(), NotNow> {
-        if self.awaits_decoding(flow) {
-            let _decoding = self.queued.as_ref().map(|entry| entry.ticket.decoding(&*flow.clock));
-            self.delivery = Box::pin(decode::one_event(flow, &self.delivery)).await?;
-            self.sharing = OnceLock::new();
-        }
+    /// Determines the key and the fingerprint from the decoded `delivery`, unless they are already known.
+    pub(crate) async fn identify(&mut self, flow: &Flow, delivery: &Delivery) -> Result<(), NotNow> {
         if let (StandIn::Stored(key), Some(entry)) = (&self.stand_in, &self.queued) {
             let _identifying = entry.ticket.decoding(&*flow.clock);
-            let (identity, problem) =
-                Box::pin(stand_in::identify_stored(flow, &self.delivery, key, entry)).await?;
+            let (identity, problem) = Box::pin(stand_in::identify_stored(flow, delivery, key, entry)).await?;
             self.identified = Some(Ok(identity));
-            self.stand_in = problem.map_or(StandIn::Forbidden, |problem| StandIn::Assigned(problem.into()));
+            self.stand_in = problem.map_or(StandIn::None, |problem| StandIn::Assigned(problem.into()));
         }
         if self.identified.is_none() {
             let identifier = &flow.identifier;
-            let delivery = &self.delivery;
             let track_origin = |id_has_source| {
                 if self.tracks_origin {
                     flow.origins.observe_delivery(&identifier.scope, delivery, id_has_source);
                 }
             };
             let identified = identifier.resolve(delivery, track_origin).await?;
-            self.identified = Some(identified.or_else(|no_id| self.assign_stand_in(flow, no_id)));
+            self.identified = Some(identified.or_else(|no_id| self.assign_stand_in(flow, delivery, no_id)));
         }
         Ok(())
     }
 
-    fn assign_stand_in(&mut self, flow: &Flow, no_id: NoId) -> Identified {
-        if self.is_retried_by_caller || !matches!(self.stand_in, StandIn::Allowed) {
-            return Err(no_id);
-        }
-        let Some(identity) = stand_in::assign(flow, &self.delivery, &no_id) else { return Err(no_id) };
+    fn assign_stand_in(&mut self, flow: &Flow, delivery: &Delivery, no_id: NoId) -> Identified {
+        let Some(identity) = stand_in::assign(flow, self.with(delivery), &no_id) else { return Err(no_id) };
         self.stand_in = StandIn::Assigned(no_id.to_string().into());
         Ok(identity)
     }
@@ -161,13 +174,17 @@ impl Message {
         if let StandIn::Assigned(problem) = &self.stand_in { Some(problem) } else { None }
     }
 
+    pub(crate) fn stand_in_id(&self) -> Option<StandInId> {
+        self.id_problem().and(self.dedup_key()).and_then(|key| StandInId::parse(key.id().as_str()))
+    }
+
     /// Identifies the message if that needs no asynchronous lookup. Returns whether it is identified now.
-    pub(crate) fn try_identify(&mut self, flow: &Flow) -> bool {
-        if self.awaits_decoding(flow) || self.awaits_real_id() {
+    pub(crate) fn try_identify(&mut self, flow: &Flow, delivery: &Delivery) -> bool {
+        if self.awaits_real_id() {
             return false;
         }
         if self.identified.is_none() && !flow.identifier.has_async_lookup() {
-            let _ = self.identify(flow).now_or_never();
+            let _ = self.identify(flow, delivery).now_or_never();
         }
         self.identified.is_some()
     }
@@ -200,14 +217,14 @@ impl Message {
         self.no_id().is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id))
     }
 
-    /// Returns what the message's route means for a shared transaction. The delivery must have its content and its view.
-    pub(crate) fn sharing(&self, router: &dyn Run) -> Sharing {
-        *self.sharing.get_or_init(|| Sharing::new(router, &self.delivery))
-    }
-
-    /// Like [`sharing`](Self::sharing), but returns `None` instead of reading the delivery.
+    /// Like [`LoadedMessage::sharing`], but returns `None` instead of reading the delivery.
     pub(crate) fn known_sharing(&self) -> Option<Sharing> {
         self.sharing.get().copied()
+    }
+
+    /// Call this when the delivery has been decoded again, which may change its route.
+    pub(crate) fn forget_sharing(&mut self) {
+        self.sharing = OnceLock::new();
     }
 
     pub(crate) const fn queued(&self) -> Option<&Arc<QueuedEntry>> {
@@ -216,14 +233,6 @@ impl Message {
 
     pub(crate) const fn is_queued(&self) -> bool {
         self.queued.is_some()
-    }
-
-    /// Returns whether both messages have an ordering key, and it is the same.
-    pub(crate) fn shares_ordering_key(&self, other: &Self) -> bool {
-        match (&self.queued, &other.queued) {
-            (Some(one), Some(other)) => one.place.order == other.place.order,
-            _ => self.delivery.ordering_key().is_some_and(|key| Some(key) == other.delivery.ordering_key()),
-        }
     }
 
     /// Sets the history with which the message waits in the store.

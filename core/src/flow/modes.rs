@@ -22,7 +22,7 @@ use super::claim::{Claimed, NoLease, Subject};
 use super::disposition::{Disposition, Later, Settled, Unsettled};
 use super::execution::crash_loop;
 use super::reports::observed::Observation;
-use super::{AttemptError, Flow, Lease, Message};
+use super::{AttemptError, Flow, Lease};
 use crate::claim::{Failing, SettleAnswer, Stage, Standing, Token};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::logs::repeats::log_repeated;
@@ -52,9 +52,9 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
     if mode.is_enforced() {
         return claimed;
     }
-    let no_id = subject.message().and_then(Message::no_id);
+    let no_id = subject.message().and_then(|message| message.state.no_id());
     let position = subject.position();
-    let delivery = subject.message().map(|message| &message.delivery);
+    let delivery = subject.message().map(|message| message.delivery);
     // The handler could not read it either, so it is dead-lettered in every mode.
     if delivery.is_some_and(|delivery| delivery.decode_error().is_some()) && no_id.is_some() {
         return claimed;
@@ -94,7 +94,7 @@ pub(super) fn apply_to_claim(flow: &Flow, mode: Mode, subject: Subject<'_>, clai
             }
         }
     };
-    if mode == Mode::Observe && subject.message().is_none_or(Message::mark_observed) {
+    if mode == Mode::Observe && subject.message().is_none_or(|message| message.mark_observed()) {
         flow.reports.observer.count(observation);
     }
     match subject.dedup_key() {

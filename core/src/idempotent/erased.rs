@@ -12,6 +12,7 @@ use crate::error::InvalidSetting;
 use crate::flow::claim::single_write::{InboxMode, SingleWrite};
 use crate::flow::claim::{self, Subject};
 use crate::flow::disposition::{Disposition, Later, Settled, Unsettled};
+use crate::flow::ordering::OrderingKey;
 use crate::flow::write::writer::WaitLimit;
 use crate::flow::{self, Flow, Handled, IsolationPermit, Message, UnusableMessages};
 use crate::handler::Run;
@@ -152,17 +153,17 @@ async fn process_event(
 ) -> Disposition {
     let mode = flow.mode.get();
     let stop = Stop(cancel, None);
-    let mut message = Message::new(event);
+    let mut message = Message::new(OrderingKey::default());
     message.is_retried_by_caller = true;
-    if let Err(unsettled) = flow::identify(flow, mode, &mut message, stop).await {
+    if let Err(unsettled) = flow::identify(flow, mode, &mut message, &event, stop).await {
         return Disposition::Unsettled(unsettled);
     }
     let Some(permit) = cancel.run_until_cancelled(IsolationPermit::shared()).await else {
         return Disposition::Unsettled(Unsettled::Cancelled);
     };
-    let claimed = claim::one(flow, mode, Subject::Message(&message), Some(permit)).await;
+    let claimed = claim::one(flow, mode, Subject::Message(message.with(&event)), Some(permit)).await;
     let signals = flow::Signals { starter: flow::Starter::Request, stop };
-    match flow::handle(flow, handler, &message, claimed, signals, &mut ()).await {
+    match flow::handle(flow, handler, message.with(&event), claimed, signals, &mut ()).await {
         Handled::Succeeded(completion) => {
             let written = completion.write(flow, WaitLimit::Stopped(stop)).await;
             written.map_or_else(Disposition::Unsettled, Disposition::Settle)

@@ -10,7 +10,7 @@ use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::identify::NotNow;
 use crate::message::identify::{IdRule, Identify};
-use crate::message::stand_in;
+use crate::message::stand_in::StandInId;
 use crate::worker::reports::summary::DuplicateCounter;
 
 pub(super) const TOO_LARGE_FOR_STORE: &str =
@@ -50,7 +50,8 @@ pub fn duplicate_counter(worker: &JobWorker) -> DuplicateCounter {
 #[must_use]
 pub fn job_without_id(event: &Delivery) -> Option<Job> {
     let key = event.key().filter(|key| !key.is_empty())?;
-    let job = Job::from_delivery(stand_in::id(event)?.as_str(), event).with_guard(event);
+    let id = StandInId::new(event)?;
+    let job = Job::from_delivery(id.as_str(), event).with_guard(&id, event);
     Some(job.compared_by(None).ordering_key(key))
 }
 

@@ -12,7 +12,8 @@ use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::flow::claim::NoLease;
 use crate::flow::claim::conflicts::matching_fingerprint;
 use crate::flow::disposition::{Disposition, Unsettled};
-use crate::flow::{self, Flow, Message};
+use crate::flow::ordering::{Lanes, OrderingKey};
+use crate::flow::{self, Flow, LoadedMessage, Message};
 use crate::health::IssueKind;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::format::{View, whole_message};
@@ -57,6 +58,18 @@ pub struct JobIntake {
     /// All topics of a subscription count as this one origin, because there can be one for each device.
     position: Position,
     missing_keys: MissingKeys,
+}
+
+/// A decoded event of a delivery, with its identity.
+struct Event {
+    message: Message,
+    delivery: Delivery,
+}
+
+impl Event {
+    const fn loaded(&self) -> LoadedMessage<'_> {
+        self.message.with(&self.delivery)
+    }
 }
 
 impl JobIntake {
@@ -159,18 +172,20 @@ impl JobIntake {
                     event.ordering_key().is_some(),
                     /* shares_key */ false,
                 );
-                let mut message = Message::new(event).without_origin_tracking();
-                flow::identify(flow, Mode::Enforce, &mut message, Stop(&never, None)).await?;
-                let job = job(&message);
+                let order = flow.order_rule.apply(Lanes::Key, &event);
+                let mut message = Message::new(order).without_origin_tracking();
+                flow::identify(flow, Mode::Enforce, &mut message, &event, Stop(&never, None)).await?;
+                let job = job(message.with(&event));
                 // The views of all messages together could be large.
-                message.delivery = message.delivery.without_view();
-                retained += message.delivery.part().map_or(0, |part| part.data.len());
+                let mut delivery = event.without_view();
+                retained += delivery.part().map_or(0, |part| part.data.len());
                 if retained > MAX_RETAINED_BYTES {
-                    message.delivery = message.delivery.with_part(None);
+                    delivery = delivery.with_part(None);
                 }
+                let event = Event { message, delivery };
                 match job {
-                    Some(job) => identified.push((job, message)),
-                    None => unusable.push((message, NoLease::StoreNotCalled)),
+                    Some(job) => identified.push((job, event)),
+                    None => unusable.push((event, NoLease::StoreNotCalled)),
                 }
                 if bytes >= JobDecoder::WRITE_BYTES {
                     duplicates +=
@@ -190,26 +205,26 @@ impl JobIntake {
     /// Enqueues the jobs, collects those that must be dead-lettered, and returns the number of duplicates.
     async fn store(
         &self,
-        identified: Vec<(Job, Message)>,
-        unusable: &mut Vec<(Message, NoLease)>,
-        oversized: &mut Vec<Message>,
+        identified: Vec<(Job, Event)>,
+        unusable: &mut Vec<(Event, NoLease)>,
+        oversized: &mut Vec<Event>,
     ) -> Result<usize, Unsettled> {
-        let (jobs, messages): (Vec<_>, Vec<_>) = identified.into_iter().unzip();
+        let (jobs, events): (Vec<_>, Vec<_>) = identified.into_iter().unzip();
         let mut duplicates = 0;
         let results = self.enqueue(jobs.clone()).await?;
-        for ((message, job), mut enqueued) in messages.into_iter().zip(jobs).zip(results) {
+        for ((event, job), mut enqueued) in events.into_iter().zip(jobs).zip(results) {
             // Another consumer of the scope may have stored the same message with its type or address.
             if matches!(enqueued, Some(Err(JobError::Conflict(_))))
                 && let Some(stored) =
-                    matching_fingerprint(self.flow(), &message).await.map_err(Unsettled::Store)?
+                    matching_fingerprint(self.flow(), &event.message).await.map_err(Unsettled::Store)?
             {
                 enqueued = self.enqueue(vec![job.compared_by(Some(stored))]).await?.pop().flatten();
             }
             match enqueued {
-                None => oversized.push(message),
+                None => oversized.push(event),
                 Some(Ok(Enqueued::New)) => {}
                 Some(Ok(Enqueued::Known(_))) => duplicates += 1,
-                Some(Err(JobError::Conflict(_))) => unusable.push((message, NoLease::Conflict)),
+                Some(Err(JobError::Conflict(_))) => unusable.push((event, NoLease::Conflict)),
                 Some(Err(_)) => {
                     let problem = "another consumer of the scope is handling a message with the same ID";
                     return Err(store_error(StoreErrorKind::Unavailable, problem));
@@ -220,32 +235,33 @@ impl JobIntake {
     }
 
     /// A message with several events becomes one dead letter, as it does at the limits of a format.
-    async fn reject_oversized(&self, events: Vec<Message>) -> Result<(), Unsettled> {
+    async fn reject_oversized(&self, events: Vec<Event>) -> Result<(), Unsettled> {
         let flow = self.flow();
         let mut previous = None;
         for event in &events {
             let Some(whole) = whole_message(&event.delivery) else {
-                self.dead_letter(flow::reject(flow, event, TOO_LARGE_FOR_STORE)).await?;
+                self.dead_letter(flow::reject(flow, event.loaded(), TOO_LARGE_FOR_STORE)).await?;
                 continue;
             };
             let content = (whole.payload().cloned(), whole.key().cloned(), whole.headers().to_vec());
             if previous.replace(content.clone()) != Some(content) {
                 let whole = whole.with_view(View::Unreadable(TOO_LARGE_FOR_STORE.to_owned()));
-                let mut message = Message::new(whole).without_origin_tracking().without_stand_in();
-                message.identify(flow).await.map_err(Unsettled::NoIdNow)?;
-                self.dispose(vec![(message, NoLease::StoreNotCalled)]).await?;
+                // Without an order, it gets no stand-in ID, under which it could not wait in the store.
+                let mut message = Message::new(OrderingKey::default()).without_origin_tracking();
+                message.identify(flow, &whole).await.map_err(Unsettled::NoIdNow)?;
+                self.dispose(vec![(Event { message, delivery: whole }, NoLease::StoreNotCalled)]).await?;
             }
         }
         Ok(())
     }
 
-    async fn dispose(&self, unusable: Vec<(Message, NoLease)>) -> Result<(), Unsettled> {
+    async fn dispose(&self, unusable: Vec<(Event, NoLease)>) -> Result<(), Unsettled> {
         let flow = self.flow();
         let mut writes = Vec::new();
         let mut bytes = 0;
-        for (message, why) in unusable {
-            bytes += message.delivery.size();
-            writes.push(self.dead_letter(async move { flow::dispose(flow, &message, why).await }));
+        for (event, why) in unusable {
+            bytes += event.delivery.size();
+            writes.push(self.dead_letter(async move { flow::dispose(flow, event.loaded(), why).await }));
             if bytes >= JobDecoder::WRITE_BYTES {
                 join_all(std::mem::take(&mut writes)).await.into_iter().collect::<Result<(), _>>()?;
                 bytes = 0;
@@ -275,7 +291,12 @@ impl JobIntake {
                 return Err(store_error(StoreErrorKind::Full, NO_SPACE));
             }
         }
-        self.dead_letter(flow::reject(self.flow(), &Message::new(delivery), problem)).await
+        self.reject_undecoded(&delivery, problem).await
+    }
+
+    async fn reject_undecoded(&self, delivery: &Delivery, problem: &str) -> Result<(), Unsettled> {
+        let message = Message::new(OrderingKey::default());
+        self.dead_letter(flow::reject(self.flow(), message.with(delivery), problem)).await
     }
 
     async fn reject_without_payload(&self, delivery: &Delivery) -> Result<(), Unsettled> {
@@ -289,9 +310,8 @@ impl JobIntake {
             let hash = xxh3_64(delivery.payload().map(AsRef::as_ref).unwrap_or_default());
             headers.push((hook::PAYLOAD_OMITTED.into(), Some(format!("{hash:016x}").into())));
         }
-        let message =
-            Message::new(delivery.clone().with_payload(Some(bytes::Bytes::new())).with_headers(headers));
-        self.dead_letter(flow::reject(self.flow(), &message, &problem)).await
+        let delivery = delivery.clone().with_payload(Some(bytes::Bytes::new())).with_headers(headers);
+        self.reject_undecoded(&delivery, &problem).await
     }
 
     async fn enqueue(&self, jobs: Vec<Job>) -> Result<Vec<Option<Result<Enqueued, JobError>>>, Unsettled> {
@@ -348,11 +368,14 @@ pub fn warn_if_store_is_too_small(intake: &JobIntake, max_payload: usize) {
 }
 
 /// Returns `None` if the message has no ID.
-fn job(message: &Message) -> Option<Job> {
+fn job(message: LoadedMessage<'_>) -> Option<Job> {
     let identity = message.identity()?;
-    let delivery = &message.delivery;
+    let delivery = message.delivery;
     let job = Job::from_delivery(identity.key.id().as_str(), delivery).compared_by(identity.fingerprint);
-    let job = if message.id_problem().is_some() { job.with_guard(delivery) } else { job };
+    let job = match message.stand_in_id() {
+        Some(id) => job.with_guard(&id, delivery),
+        None => job,
+    };
     if delivery.is_ordered_by_field() {
         let job = job.with_record_key(delivery.key().cloned());
         return Some(delivery.ordering_key().into_iter().fold(job, Job::ordering_key));

@@ -18,6 +18,7 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::format::Part;
 use crate::message::id::DedupKey;
 use crate::message::origin::Origin;
+use crate::message::stand_in::StandInId;
 use crate::outbox::{Content, MAX_DELAY};
 use crate::queue_format::{JOB_ADDRESS, job_key_prefix};
 use crate::store::queue::{Entry, EntryId, QueueName};
@@ -191,8 +192,8 @@ impl Job {
     }
 
     /// For the job of a `delivery` with a stand-in ID.
-    pub(super) fn with_guard(self, delivery: &Delivery) -> Self {
-        let headers = crate::message::stand_in::headers(delivery);
+    pub(super) fn with_guard(self, id: &StandInId, delivery: &Delivery) -> Self {
+        let headers = id.headers(delivery);
         headers.into_iter().fold(self, |job, (name, value)| job.header(name, value))
     }
 

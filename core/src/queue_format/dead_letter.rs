@@ -12,7 +12,8 @@ use crate::dead_letter::{DeadLetter, DeadLetterReason, FailedAttempt};
 use crate::message::delivery::{Delivery, KeptOriginal, Position};
 use crate::message::expiry::expiry_header;
 use crate::message::id::{DedupKey, MessageId, Scope};
-use crate::message::{route, stand_in};
+use crate::message::route;
+use crate::message::stand_in::StandInId;
 use crate::outbox::Content;
 use crate::outcome::truncate_reason;
 use crate::store::queue::{Entry, History, QueueName};
@@ -94,7 +95,7 @@ impl StoredDeadLetter {
         let Metadata { id, message_id, is_operation, last_at, .. } = &self.metadata;
         let id = id.clone()?;
         let is_unique =
-            *is_operation || self.delivery.position().offset().is_some() || stand_in::is_stand_in(&id);
+            *is_operation || self.delivery.position().offset().is_some() || StandInId::parse(&id).is_some();
         Some(match last_at.filter(|_| !is_unique) {
             Some(at) => {
                 let message_id = message_id.as_ref().map_or("", MessageId::as_str);
@@ -150,8 +151,8 @@ impl StoredDeadLetter {
         queue: &QueueName,
         held_key: Option<&[u8]>,
     ) -> Option<Entry> {
-        if stand_in::is_stand_in(key.id().as_str()) {
-            let added = stand_in::headers(&delivery).map(|(name, value)| (name.into(), Some(value)));
+        if let Some(id) = StandInId::parse(key.id().as_str()) {
+            let added = id.headers(&delivery).map(|(name, value)| (name.into(), Some(value)));
             let headers = [delivery.headers(), &added].concat();
             delivery = delivery.with_headers(headers);
         }
@@ -247,10 +248,9 @@ impl StoredDeadLetter {
     /// the stand-in for the ID of an operation.
     fn without_guard(self) -> Self {
         let Self { mut metadata, mut delivery, failed_attempts, is_unrecorded } = self;
-        let has_stand_in_id =
-            metadata.message_id.as_ref().is_some_and(|id| stand_in::is_stand_in(id.as_str()));
-        if has_stand_in_id && stand_in::has_guard(&delivery) {
-            delivery = stand_in::restore(delivery);
+        let stand_in = metadata.message_id.as_ref().and_then(|id| StandInId::parse(id.as_str()));
+        if let Some(id) = stand_in.filter(|id| id.guards(&delivery)) {
+            delivery = id.restore(delivery);
             if metadata.id.is_some() {
                 metadata.id = metadata.message_id.take().map(|id| id.as_str().to_owned());
                 metadata.is_operation = false;

@@ -15,6 +15,7 @@ use super::taken_entries::Ticket;
 use super::timed::TimedStore;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
+use crate::message::stand_in::StandInKey;
 use crate::process_state::server::ServerId;
 
 /// How often a handler that awaits a cancellation request polls the store.
@@ -49,8 +50,8 @@ pub(crate) struct QueuedEntry {
     pub(crate) run: Arc<EntryRun>,
     /// Whether the entry stays as a placeholder if its message is dead-lettered.
     pub(crate) can_hold_key: bool,
-    /// Whether it is stored under a stand-in ID, because its message had none. Its note then names its successors.
-    pub(crate) has_stand_in_id: bool,
+    /// Set if it is stored under a stand-in ID, because its message had none. Its note then names its successors.
+    pub(crate) stand_in: Option<StandInKey>,
     /// Whether it is a job that may have waited for the consumers which its queue follows.
     pub(crate) follows_consumers: bool,
     /// Whether even a short delay is spent in the store.
@@ -109,7 +110,7 @@ impl QueuedEntry {
     }
 
     pub(crate) async fn report_progress(&self, note: Bytes) -> Result<(), StoreError> {
-        if self.has_stand_in_id {
+        if self.stand_in.is_some() {
             return Ok(());
         }
         self.store.call(self.store.queue_store()?.note(self.id, NoteRequest::Write(note))).await.map(drop)

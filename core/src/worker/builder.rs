@@ -530,12 +530,10 @@ impl WorkerParts {
         if let Some(rebuild) = rebuild {
             settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
         }
-        settings.ignored_key.take_if(|_| !choices.orders_by_key());
+        settings.key_choice = choices.key_choice(default_lanes, config.lanes, &settings);
         settings.retry_setup.asks_for_order |= choices.orders_by_key();
         let report = WorkerReport::new(&settings, config);
         let flow = checked_flow(Arc::clone(&store), &*handler, settings)?;
-        let order_rule =
-            choices.order_rule(default_lanes, config.lanes, flow.is_own_loop, flow.ignored_key.clone());
         if flow.dead_letter_holds_key() && config.lanes == Lanes::None && !report.is_for_jobs() {
             let problem = "has no effect on unordered messages: call `order_by_key`, or remove it";
             return Err(InvalidSetting::new("dead_letter_holds_key", problem));
@@ -555,6 +553,6 @@ impl WorkerParts {
             );
         }
         confirm(flow.client.store.local(), confirmations);
-        Worker::from_flow(flow, handler, config, order_rule).map(Worker::with_start_check)
+        Worker::from_flow(flow, handler, config).map(Worker::with_start_check)
     }
 }

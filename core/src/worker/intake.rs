@@ -2,6 +2,7 @@
 //! the unordered dispatcher.
 
 pub(super) mod budget;
+pub(super) mod content;
 pub(super) mod in_flight;
 
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use super::processing::unordered::Unordered;
 use super::quota::Amount;
 use super::reports::missing_keys::MissingKeys;
 use super::{Lanes, Shared};
+use crate::flow::ordering::LaneKind;
 
 /// The most deliveries that are received in one round.
 const MAX_BATCH: usize = 64;
@@ -51,7 +53,7 @@ pub(super) async fn run_intake(
         // Also take what is ready without waiting. Sizes are unknown in advance, so one delivery can exceed the byte
         // limit.
         while let Some(Some(incoming)) = next {
-            capacity = capacity - Amount::of_one(incoming.message.delivery.footprint());
+            capacity = capacity - Amount::of_one(incoming.delivery.footprint());
             router.arrived.push(incoming);
             next = if capacity.is_used_up() || router.arrived.len() == MAX_BATCH {
                 None
@@ -99,7 +101,7 @@ impl<'a> Router<'a> {
         let stored_dispatcher = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
         let queues = Arc::new(TaskQueues::new());
         let unordered = Unordered::new(Arc::clone(shared), tasks.clone(), lanes != Lanes::None);
-        let gate = shared.order_rule.orders_by_key().then(|| KeyGate::start(shared, tasks, &unordered));
+        let gate = shared.flow.order_rule.orders_by_key().then(|| KeyGate::start(shared, tasks, &unordered));
         let missing_keys =
             MissingKeys::new(&shared.health, lanes == Lanes::Key, shared.flow.identifier.order_field.clone());
         Self {
@@ -119,12 +121,13 @@ impl<'a> Router<'a> {
     /// Routes the deliveries in `arrived`, and empties it.
     fn route(&mut self, origin: Origin) {
         let mut gated = Vec::with_capacity(if self.gate.is_some() { self.arrived.len() } else { 0 });
-        let received = InFlight::receive(self.shared, &mut self.arrived);
+        let received = InFlight::receive(self.shared, self.lanes, &mut self.arrived);
         // Unlike a loop, this reuses the vector's memory for the unordered deliveries.
-        let unordered = Vec::from_iter(received.into_iter().filter_map(|mut item| {
-            let lane = self.lane_of(&item);
-            item.message.blocks_partition = self.blocks_partition(&item, lane.as_ref());
-            let Some(lane) = lane else { return Some(item) };
+        let unordered = Vec::from_iter(received.into_iter().filter_map(|item| {
+            self.check_key(&item);
+            let Some(lane) = LaneId::new(item.message.order().lane, item.position()) else {
+                return Some(item);
+            };
             let is_gated = self.gate.is_some() && lane.is_record_key();
             let next = if is_gated { &mut gated } else { &mut self.ordered };
             next.push((lane, item));
@@ -143,27 +146,20 @@ impl<'a> Router<'a> {
         }
     }
 
-    /// The user's own loop may await each call, whatever its lanes are.
-    fn blocks_partition(&self, item: &InFlight, lane: Option<&LaneId>) -> bool {
-        !item.message.is_queued()
-            && (self.shared.flow.is_own_loop || lane.is_some_and(|lane| !lane.is_record_key()))
-    }
-
-    /// Returns the lane of `item`, and notes a delivery that lacks the key by which it should be ordered.
-    fn lane_of(&self, item: &InFlight) -> Option<LaneId> {
-        if let Some(entry) = item.message.queued() {
-            return entry.run.lane.map(LaneId::from_run);
-        }
-        let delivery = &item.message.delivery;
-        let lane = self.shared.order_rule.lane_id(self.lanes, delivery);
+    /// Notes a broker's delivery that lacks the key by which it should be ordered.
+    fn check_key(&self, item: &InFlight) {
+        let Some(delivery) = item.content.loaded().filter(|_| !item.message.is_queued()) else { return };
         // The order of its partition would hide a wrong pointer, until a message fails and others overtake it.
         let needs_key = delivery.is_ordered_by_field() || delivery.position().partition().is_none();
-        let has_order = lane.as_ref().is_some_and(|lane| lane.is_record_key() || !needs_key);
+        let has_order = match item.message.order().lane {
+            LaneKind::None => false,
+            LaneKind::Partition => !needs_key,
+            LaneKind::Key(_) | LaneKind::Run(_) => true,
+        };
         self.missing_keys.observe(
             delivery.position().source(),
             has_order,
             delivery.marks().shares_missing_key,
         );
-        lane
     }
 }

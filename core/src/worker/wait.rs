@@ -20,9 +20,8 @@ use super::stored::queue_source::wait_in_store;
 use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::clock::jittered;
-use crate::flow::Message;
-use crate::flow::Order;
 use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::flow::{Message, Order};
 use crate::health::IssueText;
 use crate::logs::repeats::log_repeated;
 use crate::names;
@@ -93,7 +92,7 @@ pub(super) async fn settle_or_wait(
         }
         Disposition::Unsettled(unsettled) => {
             item.record_unsettled(&unsettled);
-            let pause = wait_state.record_unsettled(shared, &item.message, unsettled, was_claimed)?;
+            let pause = wait_state.record_unsettled(shared, &item, unsettled, was_claimed)?;
             let cause = match wait_state.dead_letter {
                 Some(_) => Cause::DeadLetter { is_long: pause >= OUTAGE_MAX_DELAY / 2 },
                 None => Cause::Fault,
@@ -121,10 +120,10 @@ pub(super) async fn settle_or_wait(
     if order == Order::Strict && matches!(cause, Cause::Retry { .. }) {
         item.report_retry_without_handover(delay);
     }
-    let scheduled_pause = wait_state.record_scheduled(shared, &item.message, cause, delay);
+    let scheduled_pause = wait_state.record_scheduled(shared, &item, cause, delay);
     let mut is_scheduled = scheduled_pause.is_some();
     let pause = scheduled_pause.unwrap_or(delay);
-    if is_duplicate && let Some(reason) = wait_state.stuck_claim_reason(shared, &item.message) {
+    if is_duplicate && let Some(reason) = wait_state.stuck_claim_reason(shared, &item) {
         flow.client.activity.record_setback(reason);
         is_scheduled = false;
     }
@@ -149,8 +148,9 @@ pub(super) async fn settle_or_wait(
         () = flow.clock.sleep(pause) => {}
         never = item.offload_after(offload_delay), if may_offload => match never {},
     }
-    if is_duplicate && let Some(wait_state) = &mut item.wait_state {
-        wait_state.record_duplicate_wait(shared, &item.message, flow.clock.monotonic().saturating_sub(began));
+    if is_duplicate && let Some(mut wait_state) = item.wait_state.take() {
+        wait_state.record_duplicate_wait(shared, &item, flow.clock.monotonic().saturating_sub(began));
+        item.wait_state = Some(wait_state);
     }
     // The other waits that end now need a moment to join its batch.
     if item.is_excused() {
@@ -162,9 +162,9 @@ pub(super) async fn settle_or_wait(
 
 /// Describes a message for a health issue. The key is included, because a position in a queue does not identify a
 /// message.
-fn describe_message(message: &Message) -> IssueText {
-    let position = message.delivery.position();
-    let key = message.dedup_key().map(|key| format!("{key} at ")).unwrap_or_default();
+fn describe_message(item: &InFlight) -> IssueText {
+    let position = item.position();
+    let key = item.message.dedup_key().map(|key| format!("{key} at ")).unwrap_or_default();
     IssueText::default().then_detail(key).then(position.to_string())
 }
 
@@ -198,7 +198,7 @@ impl WaitState {
     fn record_scheduled(
         &mut self,
         shared: &Shared,
-        message: &Message,
+        item: &InFlight,
         cause: Cause,
         delay: Duration,
     ) -> Option<Duration> {
@@ -208,11 +208,7 @@ impl WaitState {
             Cause::RemoteDuplicate { .. } => self.next_delay(shared, MAX_DELAY).min(delay.max(INITIAL_DELAY)),
             // There is no stored backoff in this mode, but a busy loop must be avoided.
             Cause::UncountedRetry => {
-                self.record_uncounted_run(
-                    shared,
-                    message,
-                    "the handler failed, and the mode is not `Enforce`",
-                );
+                self.record_uncounted_run(shared, item, "the handler failed, and the mode is not `Enforce`");
                 self.next_delay(shared, MAX_DELAY).max(delay)
             }
             Cause::Retry { .. } => {
@@ -255,11 +251,11 @@ impl WaitState {
 
     /// Records a run that did not count as an attempt. No attempt limit ends such retries, so repeated ones become a
     /// health issue.
-    fn record_uncounted_run(&mut self, shared: &Shared, message: &Message, cause: impl Display) {
+    fn record_uncounted_run(&mut self, shared: &Shared, item: &InFlight, cause: impl Display) {
         self.uncounted_runs = self.uncounted_runs.saturating_add(1);
         if self.uncounted_runs >= UNCOUNTED_LIMIT {
             let runs = self.uncounted_runs;
-            let reason = describe_message(message)
+            let reason = describe_message(item)
                 .then(format!(" has been tried {runs} times without an attempt being counted"))
                 .then_detail(format_args!(": {cause}"));
             self.retries = Some(shared.budget.hold(BlockCause::Retries).with_reason(reason));
@@ -268,16 +264,16 @@ impl WaitState {
 
     /// Returns an explanation if the claim that this delivery waits for is probably not held by a running handler.
     /// Waiting for such a claim does not count as progress.
-    fn stuck_claim_reason(&self, shared: &Shared, message: &Message) -> Option<IssueText> {
+    fn stuck_claim_reason(&self, shared: &Shared, item: &InFlight) -> Option<IssueText> {
         let policy = &shared.flow.policy;
         match &self.last_error {
             Some(error) => Some(
-                describe_message(message)
+                describe_message(item)
                     .then(" is still claimed or locked in the store")
                     .then_detail(format_args!(", after: {error}")),
             ),
             None => (self.duplicate_wait > policy.time_limit() + policy.rules().lease).then(|| {
-                describe_message(message)
+                describe_message(item)
                     .then(" has been claimed or locked in the store for longer than the handler's time limit")
             }),
         }
@@ -290,13 +286,13 @@ impl WaitState {
         jittered(&*shared.flow.clock, ceiling, 0.5..1.0)
     }
 
-    fn record_duplicate_wait(&mut self, shared: &Shared, message: &Message, time: Duration) {
+    fn record_duplicate_wait(&mut self, shared: &Shared, item: &InFlight, time: Duration) {
         self.duplicate_wait += time;
         if self.duplicate_wait >= shared.flow.policy.max_wait()
             && !std::mem::replace(&mut self.timed_out, true)
         {
-            let key = message.dedup_key().map(tracing::field::display);
-            let position = message.delivery.position();
+            let key = item.message.dedup_key().map(tracing::field::display);
+            let position = item.position();
             tracing::warn!(
                 key,
                 %position,
@@ -312,12 +308,12 @@ impl WaitState {
     fn record_unsettled(
         &mut self,
         shared: &Shared,
-        message: &Message,
+        item: &InFlight,
         unsettled: Unsettled,
         was_claimed: bool,
     ) -> Option<Duration> {
-        let key = message.dedup_key().map(tracing::field::display);
-        let position = message.delivery.position();
+        let key = item.message.dedup_key().map(tracing::field::display);
+        let position = item.position();
         let hold = |cause| shared.budget.hold(cause);
         let reason = match &unsettled {
             // The error of a handler's transaction can quote the handler.
@@ -327,7 +323,7 @@ impl WaitState {
             unsettled => unsettled.into(),
         };
         if self.has_run && !matches!(unsettled, Unsettled::DeadLetter(_) | Unsettled::Cancelled) {
-            self.record_uncounted_run(shared, message, &unsettled);
+            self.record_uncounted_run(shared, item, &unsettled);
         }
         if !matches!(unsettled, Unsettled::Cancelled) {
             shared.flow.client.activity.record_setback(reason.clone());
@@ -349,7 +345,7 @@ impl WaitState {
                 log_repeated!(warn, shared.flow.client.repeats, error;
                     key, %position, %error, "the store failed; the message waits for it");
                 let reason = || {
-                    describe_message(message)
+                    describe_message(item)
                         .then(" is retried without an attempt being counted")
                         .then_detail(format_args!(": {error}"))
                 };

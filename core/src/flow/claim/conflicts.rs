@@ -30,7 +30,7 @@ pub(super) async fn claim_again(
     let identified = subjects.iter().enumerate().filter(|(_, subject)| subject.dedup_key().is_some());
     for ((index, subject), response) in identified.zip(responses) {
         let (Ok(ClaimAnswer::Conflict), Some(message)) = (&*response, subject.message()) else { continue };
-        match find_adoption(flow, message).await {
+        match find_adoption(flow, &message).await {
             Ok(None) => continue,
             Ok(Some(Adoption { stored, has_other_content })) => {
                 message.adopt_fingerprint(stored);

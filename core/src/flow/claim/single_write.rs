@@ -18,7 +18,7 @@ use self::markers::OpenSeries;
 use super::Subject;
 use crate::claim::{Claim, ClaimAnswer, ClaimRequest, Counters, Stage, Token};
 use crate::flow::store_client::Responses;
-use crate::flow::{Flow, Message, Order};
+use crate::flow::{Flow, LoadedMessage, Order};
 use crate::handler::{Effects, LookupStore, Provisional, Run, Series};
 use crate::metric::Metric;
 use crate::names;
@@ -101,8 +101,8 @@ enum Need {
 
 impl Need {
     /// `message` is `None` unless it is [`traceable`].
-    fn of(message: Option<&Message>, found: Found, markers: &[Marker]) -> Self {
-        let is_suspect = message.is_some_and(|Message { delivery, .. }| {
+    fn of(message: Option<LoadedMessage<'_>>, found: Found, markers: &[Marker]) -> Self {
+        let is_suspect = message.is_some_and(|LoadedMessage { delivery, .. }| {
             delivery.redelivered() == Some(true) || markers::cover(markers, delivery.position())
         });
         match found {
@@ -232,8 +232,8 @@ impl SingleWrite {
 }
 
 /// Returns the subject's message if a redelivery after a crash could be recognized as such.
-pub(in crate::flow) fn traceable<'a>(subject: &Subject<'a>) -> Option<&'a Message> {
-    subject.message().filter(|message @ Message { delivery, .. }| {
+pub(in crate::flow) fn traceable<'a>(subject: &Subject<'a>) -> Option<LoadedMessage<'a>> {
+    subject.message().filter(|message @ LoadedMessage { delivery, .. }| {
         message.queued().is_none()
             && (delivery.redelivered().is_some() || delivery.position().offset().is_some())
     })

@@ -16,11 +16,11 @@ use crate::flow::execution::attempt::stop_reason;
 use crate::flow::execution::expiry;
 use crate::flow::execution::recover::permanent_failure;
 use crate::flow::outcome::retries::other_sources;
-use crate::flow::{AttemptError, Flow, Lease};
+use crate::flow::{AttemptError, Flow, Lease, LoadedMessage};
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
 use crate::message::identify::{Identity, MissingIdPolicy, NoId, NotNow};
-use crate::message::stand_in;
+use crate::message::stand_in::{StandInId, StandInKey};
 use crate::outcome::{FailReason, truncate_reason};
 use crate::queue_format::successors;
 use crate::store::queued_entry::QueuedEntry;
@@ -31,27 +31,29 @@ const HAD_NO_ID: &str = "the message had no usable ID when it arrived";
 /// The identity of a message, and why it has no ID of its own if that identity is a stand-in.
 pub(in crate::flow) type Resolved = (Identity, Option<String>);
 
-/// Returns the stand-in for a new `delivery` without an ID, if its dead letter must hold its key.
-pub(in crate::flow) fn assign(flow: &Flow, delivery: &Delivery, no_id: &NoId) -> Option<Identity> {
+/// Returns the stand-in for a new `message` without an ID, if its dead letter must hold its key.
+pub(in crate::flow) fn assign(flow: &Flow, message: LoadedMessage<'_>, no_id: &NoId) -> Option<Identity> {
     let identifier = &flow.identifier;
     let is_dead_lettered = !matches!(no_id, NoId::Skipped | NoId::Tombstone)
         && identifier.identify.missing() != MissingIdPolicy::Fail
         && flow.mode.get().is_enforced();
-    let is_tombstone = delivery.data().is_none();
-    if !is_dead_lettered || is_tombstone || !flow.dead_letter_holds_key() || !flow.has_own_key(delivery) {
+    let is_tombstone = message.delivery.data().is_none();
+    if !is_dead_lettered || is_tombstone || !flow.dead_letter_holds_key() || !message.order().held.is_own() {
         return None;
     }
     flow.reports.unusable.record(&no_id.without_content());
-    Some(with_key(DedupKey::new(identifier.scope.clone(), stand_in::id(delivery)?)))
+    let stand_in = StandInId::new(message.delivery)?.in_scope(identifier.scope.clone());
+    Some(with_key(stand_in.key().clone()))
 }
 
-/// Identifies a message that was stored under the stand-in `key`, with the worker's current settings.
+/// Identifies a message that was stored under `stand_in`, with the worker's current settings.
 pub(in crate::flow) async fn identify_stored(
     flow: &Flow,
     delivery: &Delivery,
-    key: &DedupKey,
+    stand_in: &StandInKey,
     entry: &QueuedEntry,
 ) -> Result<Resolved, NotNow> {
+    let key = stand_in.key();
     let Some(identifier) = flow.message_identifier() else { return Ok((with_key(key.clone()), None)) };
     let arrived_at =
         Timestamp::MIN.after(flow.clock.wall().since(Timestamp::MIN).saturating_sub(entry.age()));
@@ -63,35 +65,40 @@ pub(in crate::flow) async fn identify_stored(
     match found {
         // A producer has chosen an ID that looks like a stand-in.
         Ok(identity) if identity.key == *key => Ok((identity, None)),
-        found => {
-            choose(flow, key, found).await.map_err(|error| NotNow::new(format!("the store failed: {error}")))
-        }
+        found => choose(flow, stand_in, found)
+            .await
+            .map_err(|error| NotNow::new(format!("the store failed: {error}"))),
     }
 }
 
-async fn choose(flow: &Flow, key: &DedupKey, found: Result<Identity, NoId>) -> Result<Resolved, StoreError> {
+async fn choose(
+    flow: &Flow,
+    stand_in: &StandInKey,
+    found: Result<Identity, NoId>,
+) -> Result<Resolved, StoreError> {
+    let key = stand_in.key();
     let store = &flow.client.timed();
     let problem = found.as_ref().map_or_else(NoId::to_string, |_| HAD_NO_ID.to_owned());
-    let stand_in = (with_key(key.clone()), Some(problem));
+    let without_id = (with_key(key.clone()), Some(problem));
     let phase = flow.client.get(key).await?.map(|record| record.phase);
     // From then on, only a redrive of its dead letter may run the message.
     if matches!(
         phase,
         Some(Phase::Failed(_) | Phase::Owed(_) | Phase::InProgress { stage: Stage::DeadLetter(_), .. })
     ) {
-        return Ok(stand_in);
+        return Ok(without_id);
     }
     // The first ID that any worker has found stays, also on a replica that lacks the fix.
-    let identity = match (successors::read(store, key).await?.as_slice(), found) {
+    let identity = match (successors::read(store, stand_in).await?.as_slice(), found) {
         ([successor], Ok(identity)) if identity.key == *successor => identity,
         ([successor], _) => with_key(successor.clone()),
         ([], Ok(identity)) => {
-            successors::write(store, key, std::slice::from_ref(&identity.key)).await?;
+            successors::write(store, stand_in, std::slice::from_ref(&identity.key)).await?;
             identity
         }
         // Its attempt discards it.
         ([], Err(NoId::Skipped)) => return Ok((with_key(key.clone()), None)),
-        _ => return Ok(stand_in),
+        _ => return Ok(without_id),
     };
     // An accepted record expires only after an outcome, which the stand-in will not get.
     if phase.is_some() {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::clock::{Timestamp, timeout};
 use crate::flow::admission::decode;
 use crate::flow::disposition::Unsettled;
-use crate::flow::{Flow, Message};
+use crate::flow::{Flow, LoadedMessage};
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::MessageId;
@@ -91,10 +91,13 @@ fn job_fingerprints(delivery: &Delivery) -> Vec<Fingerprint> {
 
 /// Returns whether the outcome that a queued `message` has found belongs to different content. Its claim could not tell
 /// if it had no fingerprint, or one of another rule.
-pub(in crate::flow) async fn has_foreign_outcome(flow: &Flow, message: &Message) -> Result<bool, Unsettled> {
+pub(in crate::flow) async fn has_foreign_outcome(
+    flow: &Flow,
+    message: LoadedMessage<'_>,
+) -> Result<bool, Unsettled> {
     let Some((identity, entry)) = message.identity().zip(message.queued()) else { return Ok(false) };
     let record = flow.client.get(&identity.key).await.map_err(Unsettled::Store)?;
-    let delivery = &message.delivery;
+    let delivery = message.delivery;
     let id = identity.key.id();
     let is_in_doubt = |stored: &Fingerprint| {
         Some(*stored) != identity.fingerprint && !stored.is_known_to_match(delivery, id.as_str())

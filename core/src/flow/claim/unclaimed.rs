@@ -9,7 +9,7 @@ use crate::dead_letter::DeadLetterReason;
 use crate::error::StoreErrorKind;
 use crate::flow::disposition::{Disposition, Later, Settled, Unsettled};
 use crate::flow::outcome::dead_letters;
-use crate::flow::{Flow, Message};
+use crate::flow::{Flow, LoadedMessage};
 use crate::message::format::hint::hint;
 use crate::message::identify::{Identity, MissingIdPolicy, NoId};
 use crate::outcome::{FailReason, Outcome};
@@ -34,13 +34,13 @@ pub(in crate::flow) fn conflict_suffix(flow: &Flow) -> String {
 }
 
 /// Dead-letters a message that its adapter can't accept.
-pub(crate) async fn reject(flow: &Flow, message: &Message, problem: &str) -> Disposition {
+pub(crate) async fn reject(flow: &Flow, message: LoadedMessage<'_>, problem: &str) -> Disposition {
     record_unusable(flow, message, problem);
     let reason = DeadLetterReason::Failed(FailReason::Rejected(problem.to_owned()));
     Box::pin(dead_letters::publish_unclaimed(flow, message, reason)).await
 }
 
-pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLease) -> Disposition {
+pub(crate) async fn dispose(flow: &Flow, message: LoadedMessage<'_>, mut unclaimed: NoLease) -> Disposition {
     let Some(Identity { key, content, .. }) = message.identity() else {
         return match unclaimed {
             NoLease::Error(error) => Disposition::Unsettled(Unsettled::Store(error)),
@@ -77,7 +77,7 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
         NoLease::Wait(why, retry_after) => return Disposition::Later { why, retry_after },
         NoLease::Behind | NoLease::Skipped | NoLease::StoreNotCalled => return retry_now,
         NoLease::Conflict => {
-            let hint = hint(&message.delivery);
+            let hint = hint(message.delivery);
             let advice = conflict_suffix(flow);
             tracing::warn!(%key, %position, hint, "the message ID was already used for a message with different content{advice}");
             let cause = format!("its ID was already used for a message with different content{advice}");
@@ -94,21 +94,21 @@ pub(crate) async fn dispose(flow: &Flow, message: &Message, mut unclaimed: NoLea
 }
 
 /// Reports `message` as a duplicate of the durable `outcome`, and returns why it may be settled.
-pub(crate) fn count_duplicate(flow: &Flow, message: &Message, outcome: Outcome) -> Settled {
+pub(crate) fn count_duplicate(flow: &Flow, message: LoadedMessage<'_>, outcome: Outcome) -> Settled {
     trace_duplicate(flow, message, outcome.attempt);
     flow.reports.unusable.record_usable();
-    flow.reports.rewind.record_duplicate(flow, &message.delivery, outcome.at);
+    flow.reports.rewind.record_duplicate(flow, message.delivery, outcome.at);
     Settled::Duplicate(outcome)
 }
 
-fn trace_duplicate(flow: &Flow, message: &Message, answered_by_attempt: u32) {
+fn trace_duplicate(flow: &Flow, message: LoadedMessage<'_>, answered_by_attempt: u32) {
     if let Some(key) = message.dedup_key() {
-        let span = flow.reports.spans.duplicate(key, &message.delivery, answered_by_attempt);
+        let span = flow.reports.spans.duplicate(key, message.delivery, answered_by_attempt);
         span.in_scope(|| tracing::debug!("duplicate; the stored outcome is replayed"));
     }
 }
 
-async fn dispose_without_key(flow: &Flow, message: &Message) -> Disposition {
+async fn dispose_without_key(flow: &Flow, message: LoadedMessage<'_>) -> Disposition {
     let reason = match message.no_id() {
         // The ID lookup has not finished, and is retried.
         None => return Disposition::Later { why: Later::NotYet, retry_after: Duration::ZERO },
@@ -134,7 +134,7 @@ async fn dispose_without_key(flow: &Flow, message: &Message) -> Disposition {
 }
 
 /// Counts `message` once, even if publishing its dead letter is retried.
-fn record_unusable(flow: &Flow, message: &Message, cause: &str) {
+fn record_unusable(flow: &Flow, message: LoadedMessage<'_>, cause: &str) {
     if message.mark_observed() {
         flow.reports.unusable.record(cause);
     }

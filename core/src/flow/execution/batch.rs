@@ -42,7 +42,7 @@ use crate::flow::claim::single_write::promote::{self, Purpose};
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::reports::ended_tx;
 use crate::flow::{
-    AttemptError, BatchSlot, Completion, Flow, IsolationPermit, Lease, Message, Order, Starter,
+    AttemptError, BatchSlot, Completion, Flow, IsolationPermit, Lease, LoadedMessage, Order, Starter,
 };
 use crate::handler::{AttemptTimer, Batch, Context, Effects, Failure, FailureKind, Reply, Run, TxGuards};
 use crate::logs::repeats::log_repeated;
@@ -78,7 +78,7 @@ pub(in crate::flow) enum BatchRole {
 /// A message that was claimed together with others.
 pub(crate) struct BatchMember<'a> {
     pub(crate) claimed: &'a mut Claimed,
-    pub(crate) message: &'a Message,
+    pub(crate) message: LoadedMessage<'a>,
     pub(crate) stop: Stop<'a>,
     pub(crate) starter: Starter<'a>,
 }
@@ -188,7 +188,7 @@ pub(crate) async fn run(
     let leases = members.iter_mut().filter_map(|member| member.claimed.as_mut().ok());
     let mut permit = leases.fold(None, |permit, lease| lease.permit.take().or(permit));
     for member in &mut members {
-        let delivery = &member.message.delivery;
+        let delivery = member.message.delivery;
         let is_untimely = member.claimed.as_ref().is_ok_and(|lease| {
             expiry::must_dead_letter(flow, lease, delivery)
                 || super::early_messages::delay(flow, lease, delivery).is_some()
@@ -357,7 +357,7 @@ fn exclude_late_messages(flow: &Flow, members: &mut [BatchMember<'_>]) {
         if member
             .claimed
             .as_ref()
-            .is_ok_and(|lease| late_messages::late_action(flow, lease, &member.message.delivery).is_some())
+            .is_ok_and(|lease| late_messages::late_action(flow, lease, member.message.delivery).is_some())
         {
             member.set_role(BatchRole::Single);
         }
@@ -458,15 +458,15 @@ async fn run_handler(
     let mut head = None;
     for member in batch {
         let Ok(lease) = member.claimed else { continue };
-        late_messages::check_before_run(flow, lease, &member.message.delivery);
+        late_messages::check_before_run(flow, lease, member.message.delivery);
         // If the batch fails and is claimed again, it needs ordinary claims. With provisional ones, the locks of a
         // slow rollback would end its bisection every time.
         member.message.mark_tried();
         lease.start();
         let lease = &*lease;
         head.get_or_insert((lease, member.starter));
-        contexts.push(lease.context(flow, &member.message.delivery));
-        spans.push(flow.reports.spans.attempt(lease.claim(), &member.message.delivery));
+        contexts.push(lease.context(flow, member.message.delivery));
+        spans.push(flow.reports.spans.attempt(lease.claim(), member.message.delivery));
         span.follows_from(spans.last().and_then(Span::id));
         // The provisional claims of one lookup can only be lost together, so one of them can wait for the others.
         if last_stop.replace(member.stop) != Some(member.stop) || !lease.is_provisional() {

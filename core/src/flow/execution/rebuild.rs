@@ -20,7 +20,7 @@ use crate::claim::Phase;
 use crate::clock::Timestamp;
 use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::flow::claim::Subject;
-use crate::flow::{Flow, Message};
+use crate::flow::{Flow, LoadedMessage};
 use crate::message::delivery::{Delivery, Position};
 use crate::message::id::{DedupKey, Scope};
 use crate::mode::Mode;
@@ -102,10 +102,10 @@ impl Rebuilding {
         &self,
         flow: &Flow,
         mode: Mode,
-        message: Option<&Message>,
+        message: Option<LoadedMessage<'_>>,
     ) -> Result<bool, StoreError> {
         let Some(message) = message else { return Ok(false) };
-        self.has_handled(flow, mode, &message.delivery, message.dedup_key()).await
+        self.has_handled(flow, mode, message.delivery, message.dedup_key()).await
     }
 
     /// Returns whether a predecessor has handled `delivery`, whose key in this scope is `key`.

@@ -14,8 +14,9 @@ use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, DeadLetters, FailedAttempt};
 use crate::error::ErrorChain;
 use crate::flow::disposition::{Disposition, Settled, Unsettled};
+use crate::flow::ordering::Lanes;
 use crate::flow::write::writer::write_one;
-use crate::flow::{Flow, Lease, Message};
+use crate::flow::{Flow, Lease, LoadedMessage, Message};
 use crate::logs::repeats::log_repeated;
 use crate::message::delivery::Delivery;
 use crate::message::id::DedupKey;
@@ -156,11 +157,11 @@ impl Publisher {
 pub(in crate::flow) async fn publish_failed_operation(
     flow: &Arc<Flow>,
     lease: &mut Lease,
-    message: &Message,
+    message: LoadedMessage<'_>,
     reason: FailReason,
     ran: bool,
 ) -> Result<Settled, Unsettled> {
-    let delivery = &message.delivery;
+    let delivery = message.delivery;
     let has_stand_in_id = message.id_problem().is_some();
     let ran = ran && !has_stand_in_id;
     let Claim { key, generation, counters, first_at, .. } = lease.claim();
@@ -197,13 +198,7 @@ pub(in crate::flow) async fn publish_failed_operation(
             () = lease.held.lost.raised() => return Err(Unsettled::LeaseLost),
         }
     }
-    // The job of a hook has the key of its message, but no order.
-    let is_unordered_job =
-        lease.held.queued.as_ref().is_some_and(|entry| entry.kind == EntryKind::Job && !entry.can_hold_key);
-    lease.holds_key = flow.dead_letter_holds_key()
-        && flow.has_own_key(delivery)
-        && reason.may_hold_key()
-        && !is_unordered_job;
+    lease.holds_key = flow.dead_letter_holds_key() && reason.may_hold_key() && has_key_to_hold(flow, message);
     // The confirmation must reach the store even if this write fails. Otherwise, during a store outage, the
     // dead letter would be published again each time the lease expires.
     lease.unstored_transition = Some(Box::new((Arc::clone(flow), Transition::DeadLettered)));
@@ -217,11 +212,19 @@ pub(in crate::flow) async fn publish_failed_operation(
     Ok(Settled::DeadLettered { reason: DeadLetterReason::Failed(reason), ran })
 }
 
+/// A redriven message runs under an ordering key of its own, but its dead letter holds the key of its original.
+fn has_key_to_hold(flow: &Flow, message: LoadedMessage<'_>) -> bool {
+    let is_redriven = message.queued().is_some_and(|entry| entry.kind == EntryKind::Redriven);
+    let order =
+        if is_redriven { flow.order_rule.apply(Lanes::Key, message.delivery) } else { message.order() };
+    order.held.is_own()
+}
+
 /// Publishes a dead letter for a message that could not be claimed, without writing a record. If the message has a
 /// key, that key belongs to another message or its record is unreadable. The key is then included only for diagnosis.
 pub(in crate::flow) async fn publish_unclaimed(
     flow: &Flow,
-    message: &Message,
+    message: LoadedMessage<'_>,
     reason: DeadLetterReason,
 ) -> Disposition {
     let mut dead_letter =

@@ -16,14 +16,14 @@ use crate::flow::execution::expiry;
 use crate::flow::reports::ended_tx;
 use crate::flow::write::commit;
 use crate::flow::write::writer::write_one;
-use crate::flow::{AttemptError, Flow, Lease, Message, Write, modes};
+use crate::flow::{AttemptError, Flow, Lease, LoadedMessage, Write, modes};
 use crate::outcome::FailReason;
 
 /// Records the unsuccessful attempt in the store, and returns what to do with the delivery.
 pub(in crate::flow) async fn store(
     flow: &Arc<Flow>,
     lease: Lease,
-    message: &Message,
+    message: LoadedMessage<'_>,
     mut attempt_error: AttemptError,
 ) -> Disposition {
     message.set_failed_slowly(lease.has_failed_slowly);
@@ -31,7 +31,7 @@ pub(in crate::flow) async fn store(
         message.rejection.get_or_init(|| reason.clone());
     }
     // A message that was postponed before its expiry was checked would otherwise be retried without any delay.
-    let time_left = expiry::time_left(flow, &lease, &message.delivery).filter(|_| lease.has_started());
+    let time_left = expiry::time_left(flow, &lease, message.delivery).filter(|_| lease.has_started());
     let claimed = match attempt_error {
         // These would only release the claim.
         AttemptError::Stopped(unsettled) if lease.is_provisional() => {
@@ -65,7 +65,7 @@ pub(in crate::flow) async fn store(
         return Disposition::Unsettled(Unsettled::Store(error));
     }
     let mut next_try =
-        lease.is_enforced().then(|| plan::next_try(flow, &lease, message, &mut attempt_error)).flatten();
+        lease.is_enforced().then(|| plan::next_try(flow, &lease, &message, &mut attempt_error)).flatten();
     if let Some(left) = time_left {
         expiry::limit_delay(left, &mut attempt_error, next_try.as_mut());
     }
@@ -97,7 +97,7 @@ pub(in crate::flow) async fn store(
 /// Applies `next_try` to a message that must wait, because the record's own delay is capped. Also paces failures.
 async fn schedule(
     flow: &Flow,
-    message: &Message,
+    message: LoadedMessage<'_>,
     disposition: Disposition,
     next_try: Option<NextTry>,
 ) -> Disposition {
@@ -121,7 +121,7 @@ async fn schedule(
 async fn write(
     flow: &Arc<Flow>,
     lease: &mut Lease,
-    message: &Message,
+    message: LoadedMessage<'_>,
     attempt_error: AttemptError,
 ) -> Result<Disposition, Unsettled> {
     let is_declined = lease.held.queued.as_ref().is_some_and(|entry| entry.ticket.is_declined());

@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::clock::Timestamp;
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::execution::rebuild::log_position;
-use crate::flow::{Flow, Message};
+use crate::flow::{Flow, LoadedMessage};
 use crate::health::{HealthCell, IssueKind};
 use crate::message::delivery::Delivery;
 
@@ -70,7 +70,7 @@ impl RewindWatch {
     }
 
     /// Returns whether `message` comes from a log with timestamps, and `claimed` shows an unfinished run.
-    pub(crate) fn is_unfinished(&self, flow: &Flow, message: &Message, claimed: &Claimed) -> bool {
+    pub(crate) fn is_unfinished(&self, flow: &Flow, message: LoadedMessage<'_>, claimed: &Claimed) -> bool {
         let is_old = |at: Timestamp| at.as_micros() < self.old_before.load(Ordering::Relaxed);
         let was_begun = match claimed {
             Ok(lease) => {
@@ -82,11 +82,11 @@ impl RewindWatch {
         was_begun
             && !message.is_queued()
             && message.delivery.sent_at().is_some()
-            && log_position(flow, &message.delivery).is_some()
+            && log_position(flow, message.delivery).is_some()
     }
 
     /// Records a message that [is unfinished](Self::is_unfinished), and is known not to wait in the store.
-    pub(crate) fn record_unfinished(&self, flow: &Flow, message: &Message) {
+    pub(crate) fn record_unfinished(&self, flow: &Flow, message: LoadedMessage<'_>) {
         let Some(sent_at) = message.delivery.sent_at() else { return };
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let oldest_sent_at = state.unfinished.map_or(sent_at, |known| known.oldest_sent_at.min(sent_at));

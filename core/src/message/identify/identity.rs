@@ -253,8 +253,6 @@ impl Identifier {
     /// is called.
     pub(crate) fn is_cheap(&self, delivery: &Delivery) -> bool {
         delivery.size().max(delivery.footprint()) <= 2048
-            && delivery.unloaded_original().is_none()
-            && !self.must_decode(delivery)
             && !matches!(self.fingerprint, FingerprintPolicy::Custom(_))
             && !self.identify.sources.iter().any(IdSource::is_function)
     }

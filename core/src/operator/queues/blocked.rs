@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::StoredEntry;
 use crate::claim::Phase;
 use crate::error::StoreError;
-use crate::message::stand_in::is_stand_in;
+use crate::message::stand_in::StandInKey;
 use crate::operator::{Operator, join_calls};
 use crate::queue_format::successors;
 use crate::store::queue::{FirstEntry, QueueName, Wake};
@@ -157,15 +157,15 @@ impl Operator {
             Some(StoredEntry { block, ..StoredEntry::new(queue, listed, &format!("k{order}")) })
         };
         let mut entries: Vec<_> = found.into_iter().zip(orders).map(decode).collect();
-        let stand_ins = entries.iter_mut().flatten().filter(|first| first.has_stand_in_id());
+        let stand_ins = entries.iter_mut().flatten().filter(|first| first.stand_in().is_some());
         join_calls(stand_ins.map(|first| self.name_successor(first)).collect()).await?;
         Ok(entries)
     }
 
     /// Gives an entry with a stand-in ID the key under which its message is retried, or has failed, if there is one.
     async fn name_successor(&self, first: &mut StoredEntry) -> Result<(), StoreError> {
-        let Some(stand_in) = &first.key else { return Ok(()) };
-        for successor in successors::read(&self.store, stand_in).await? {
+        let Some(stand_in) = first.stand_in() else { return Ok(()) };
+        for successor in successors::read(&self.store, &stand_in).await? {
             let Some(record) = self.call(self.store.get(&successor)).await? else { continue };
             if !first.is_placeholder() || matches!(record.phase, Phase::Failed(_)) {
                 first.claimed_key = Some(successor);
@@ -177,7 +177,7 @@ impl Operator {
 }
 
 impl StoredEntry {
-    pub(super) fn has_stand_in_id(&self) -> bool {
-        self.key.as_ref().is_some_and(|key| is_stand_in(key.id().as_str()))
+    pub(super) fn stand_in(&self) -> Option<StandInKey> {
+        self.key.as_ref().and_then(StandInKey::parse)
     }
 }

@@ -91,8 +91,10 @@ impl Operator {
             return Ok(false);
         }
         // The new entry has an empty note.
-        if let Some(successor) = seen.claimed_key.as_ref().filter(|claimed_key| *claimed_key != key) {
-            successors::write(&self.store, key, std::slice::from_ref(successor)).await?;
+        if let Some(successor) = seen.claimed_key.as_ref().filter(|claimed_key| *claimed_key != key)
+            && let Some(stand_in) = seen.stand_in()
+        {
+            successors::write(&self.store, &stand_in, std::slice::from_ref(successor)).await?;
         }
         self.finish_entry(queue, &backup, Verdict::Done).await.map(|()| true)
     }

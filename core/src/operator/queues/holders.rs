@@ -10,7 +10,7 @@ use super::{Retries, StoredEntry, key_in_queue, shell_word, user_queue};
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
 use crate::message::id::DedupKey;
-use crate::message::stand_in::is_stand_in;
+use crate::message::stand_in::StandInId;
 use crate::operator::exclusions::Exclusions;
 use crate::operator::{DeadLetterKind, Filter, Operator, Result};
 use crate::store::missing_response;
@@ -73,7 +73,7 @@ impl fmt::Display for Holder {
              {filter}{}`, or skip it with `einmal archive {filter}`.",
             self.exclusions.flags()
         )?;
-        if is_stand_in(id) {
+        if StandInId::parse(id).is_some() {
             write!(
                 f,
                 " Its message has no ID, so fix the consumer's ID setting first, or add `--as ID` to the redrive."

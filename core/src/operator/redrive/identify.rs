@@ -11,7 +11,7 @@ use crate::flow::claim::stored_content::StoredJob;
 use crate::message::delivery::Delivery;
 use crate::message::format::{ORDERING_KEY_HEADER, with_ordering_header};
 use crate::message::identify::{Identity, MissingIdPolicy, NotNow};
-use crate::message::stand_in::is_stand_in;
+use crate::message::stand_in::StandInId;
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter};
 
 pub(super) enum Found {
@@ -40,7 +40,7 @@ pub(super) async fn identify(
                 identifier.identify.is_per_topic() && **delivery.position().source() == *flow.queue.as_str();
             flow.identifier.decoder.is_some() && is_own_message && !lacks_topic
         }
-        _ if metadata.id.as_deref().is_some_and(is_stand_in) => is_own_message,
+        _ if metadata.id.as_deref().and_then(StandInId::parse).is_some() => is_own_message,
         // A worker has saved it near the broker's delivery limit, with its original position.
         FOREIGN if error.is_some_and(|error| error.starts_with("backup of a message")) => true,
         // Its original position is unknown. An ID that depends on it would be new, and the message would run again.

@@ -3,16 +3,15 @@
 use super::candidate::Candidate;
 use crate::claim::Fence;
 use crate::error::StoreError;
-use crate::message::id::DedupKey;
-use crate::message::stand_in::is_stand_in;
+use crate::message::stand_in::StandInKey;
 use crate::operator::{Operator, join_calls};
 use crate::queue_format::{order_hash, successors};
 use crate::store::queue::{Entry, EntryId, QueueName};
 
 impl Candidate {
     /// Returns the key of the dead letter itself, if that has a stand-in ID.
-    pub(super) fn stand_in(&self) -> Option<DedupKey> {
-        self.stored.key().filter(|own| is_stand_in(own.id().as_str()))
+    pub(super) fn stand_in(&self) -> Option<StandInKey> {
+        StandInKey::parse(&self.stored.key()?)
     }
 }
 
@@ -41,7 +40,7 @@ impl Operator {
                 if part.lacks_key(None) { part.stored.key() } else { Some(part.key.clone()) }
             };
             let keys: Vec<_> =
-                candidate.parts().iter().filter_map(key_of).filter(|key| *key != stand_in).collect();
+                candidate.parts().iter().filter_map(key_of).filter(|key| key != stand_in.key()).collect();
             if !keys.is_empty() {
                 calls.push(async move { successors::write(&self.store, &stand_in, &keys).await });
             }

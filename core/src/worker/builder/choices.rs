@@ -1,15 +1,15 @@
 //! What the user has set on a worker's builder, and how that becomes a [`WorkerConfig`].
 
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::InvalidSetting;
-use crate::flow::outcome::retries::resolve::RetryChoices;
+use crate::flow::ordering::KeyChoice;
+use crate::flow::outcome::retries::resolve::{RetryChoices, Runner};
 use crate::message::id::Scope;
 use crate::message::order_field::OrderField;
 use crate::policy::Policy;
-use crate::worker::processing::ordering::OrderRule;
+use crate::settings::Settings;
 use crate::worker::{DurableRetries, Lanes, Limits, WorkerConfig};
 
 /// The order that the user has asked for.
@@ -167,20 +167,17 @@ impl Choices {
     }
 
     /// `default` is the adapter's order, and `lanes` the resolved one.
-    pub(super) fn order_rule(
-        &self,
-        default: Lanes,
-        lanes: Lanes,
-        is_own_loop: bool,
-        ignored_key: Option<Arc<str>>,
-    ) -> OrderRule {
+    pub(super) fn key_choice(&self, default: Lanes, lanes: Lanes, settings: &Settings) -> KeyChoice {
+        let is_own_loop = settings.runner == Runner::OwnLoop;
         match self.order {
-            Some(OrderChoice::ByKey) if is_own_loop => OrderRule::LoopByKey,
-            Some(OrderChoice::ByKey) if default == Lanes::Partition => OrderRule::KeyOrPartition,
-            Some(OrderChoice::ByKey) => OrderRule::KeyOrUnordered { ignored_key },
-            None if lanes == Lanes::Partition && is_own_loop => OrderRule::LoopByDefault,
-            None if lanes == Lanes::Partition && default == Lanes::Partition => OrderRule::PartitionByDefault,
-            _ => OrderRule::Lanes,
+            Some(OrderChoice::ByKey) if is_own_loop => KeyChoice::LoopByKey,
+            Some(OrderChoice::ByKey) if default == Lanes::Partition => KeyChoice::KeyOrPartition,
+            Some(OrderChoice::ByKey) => {
+                KeyChoice::KeyOrUnordered { ignored_key: settings.ignored_key.clone() }
+            }
+            None if lanes == Lanes::Partition && is_own_loop => KeyChoice::LoopByDefault,
+            None if lanes == Lanes::Partition && default == Lanes::Partition => KeyChoice::PartitionByDefault,
+            _ => KeyChoice::Lanes,
         }
     }
 }

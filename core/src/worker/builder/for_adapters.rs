@@ -19,7 +19,9 @@ impl Worker {
     #[must_use]
     pub fn stores_on_arrival(&self, delivery: &Delivery) -> bool {
         let handovers = self.shared.handover.as_ref().filter(|_| self.flow().mode.get().is_enforced());
-        handovers.is_some_and(|handovers| handovers.stores_on_arrival(delivery))
+        let order = self.flow().order_rule.apply(self.config.lanes, delivery);
+        delivery.marks().is_near_limit
+            && handovers.is_some_and(|handovers| handovers.stores_on_arrival(order))
     }
 
     /// Returns whether a handler still runs, in any process, for which a delivery near its limit has had to wait.

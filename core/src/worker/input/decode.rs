@@ -21,7 +21,6 @@ use tokio::task::JoinSet;
 use self::backlog::{Backlog, Charge, Waiting};
 use super::erased::{AnySource, ErasedIncoming};
 use super::shared_ack;
-use crate::flow::Message;
 use crate::flow::admission::decode;
 use crate::health::IssueText;
 use crate::logs::repeats::log_repeated;
@@ -74,7 +73,7 @@ struct Output {
 impl Output {
     async fn send(&self, partition: Partition, events: Events) {
         let weight: usize =
-            events.iter().map(|event| 1 + event.message.delivery.footprint() / BYTES_PER_PERMIT).sum();
+            events.iter().map(|event| 1 + event.delivery.footprint() / BYTES_PER_PERMIT).sum();
         let weight = u16::try_from(weight).unwrap_or(u16::MAX).clamp(1, DECODE_AHEAD);
         if let Ok(permit) = Arc::clone(&self.permits).acquire_many_owned(weight.into()).await {
             let _ = self.sender.send((partition, events, permit));
@@ -143,7 +142,7 @@ impl<'a> DecodingSource<'a> {
             self.has_ended = true;
             return;
         };
-        let delivery = &incoming.message.delivery;
+        let delivery = &incoming.delivery;
         let partition = (Arc::clone(delivery.position().source()), delivery.position().partition());
         let size = delivery.size();
         if let Some(paused) = self.paused.get_mut(&partition) {
@@ -209,15 +208,15 @@ async fn ended(shared: &Shared, assignment: &Assignment) {
 
 /// Returns no events if the assignment ends first, which leaves the message unsettled.
 async fn split(shared: Arc<Shared>, incoming: ErasedIncoming) -> Events {
-    let ErasedIncoming { message, assignment, ack } = incoming;
+    let ErasedIncoming { delivery, assignment, ack, .. } = incoming;
     let events = tokio::select! {
         biased;
-        events = decode_with_retries(&shared, &message.delivery) => events,
+        events = decode_with_retries(&shared, &delivery) => events,
         () = ended(&shared, &assignment) => return Events::new(),
     };
     let acks = shared_ack::split(ack, events.len());
     let incoming =
-        |(event, ack)| ErasedIncoming { message: Message::new(event), assignment: assignment.clone(), ack };
+        |(delivery, ack)| ErasedIncoming { delivery, stored: None, assignment: assignment.clone(), ack };
     events.into_iter().zip(acks).map(incoming).collect()
 }
 

@@ -8,16 +8,19 @@ use futures_util::future::BoxFuture;
 use super::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
 use crate::flow::Message;
 use crate::flow::disposition::{Later, Settled};
+use crate::message::delivery::Delivery;
 
-/// An [`Incoming`] whose ack is boxed, and whose delivery is wrapped as a [`Message`].
+/// An [`Incoming`] whose ack is boxed.
 pub(crate) struct ErasedIncoming {
-    pub(in crate::worker) message: Message,
+    pub(in crate::worker) delivery: Delivery,
+    /// Set for an entry of the store's queue, which has its identity and its order already.
+    pub(in crate::worker) stored: Option<Box<Message>>,
     pub(in crate::worker) assignment: Assignment,
     pub(in crate::worker) ack: Box<dyn AnyAck>,
 }
 
 fn erase(Incoming { delivery, assignment, ack }: Incoming<impl Ack>) -> ErasedIncoming {
-    ErasedIncoming { message: Message::new(delivery), assignment, ack: Box::new(ack) }
+    ErasedIncoming { delivery, stored: None, assignment, ack: Box::new(ack) }
 }
 
 pub(in crate::worker) trait AnyAck: Send {

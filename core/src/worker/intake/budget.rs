@@ -24,8 +24,7 @@ pub(in crate::worker) struct Budget {
 
 #[derive(Debug, Default)]
 struct Usage {
-    /// The deliveries in flight, each with its arrival time.
-    deliveries: Slab<(Duration, Delivery)>,
+    deliveries: Slab<Registered>,
     /// How many of them are offloaded, and so use no capacity.
     offloaded: usize,
     bytes: usize,
@@ -37,11 +36,35 @@ struct Usage {
     freeing: bool,
 }
 
+/// A delivery in flight.
+#[derive(Debug)]
+struct Registered {
+    arrived_at: Duration,
+    position: Position,
+    /// Its size in memory, or `None` while it is offloaded.
+    footprint: Option<usize>,
+}
+
 impl Usage {
-    fn replace(&mut self, budget_index: usize, delivery: &Delivery) {
-        let Some((_, registered)) = self.deliveries.get_mut(budget_index) else { return };
-        let replaced = std::mem::replace(registered, delivery.clone());
-        self.bytes = self.bytes.saturating_sub(replaced.footprint()) + delivery.footprint();
+    fn charge(&mut self, footprint: Option<usize>) {
+        match footprint {
+            Some(bytes) => self.bytes += bytes,
+            None => self.offloaded += 1,
+        }
+    }
+
+    const fn refund(&mut self, footprint: Option<usize>) {
+        match footprint {
+            Some(bytes) => self.bytes = self.bytes.saturating_sub(bytes),
+            None => self.offloaded = self.offloaded.saturating_sub(1),
+        }
+    }
+
+    fn set_footprint(&mut self, budget_index: usize, footprint: Option<usize>) {
+        let Some(registered) = self.deliveries.get_mut(budget_index) else { return };
+        let before = std::mem::replace(&mut registered.footprint, footprint);
+        self.refund(before);
+        self.charge(footprint);
     }
 
     fn loaded_count(&self) -> usize {
@@ -195,30 +218,40 @@ impl Budget {
     ) -> Vec<usize> {
         let mut used = self.lock();
         let budget_index = |delivery: &Delivery| {
-            used.bytes += delivery.footprint();
-            used.deliveries.insert((at, delivery.clone()))
+            let footprint = Some(delivery.footprint());
+            used.charge(footprint);
+            used.deliveries.insert(Registered {
+                arrived_at: at,
+                position: delivery.position().clone(),
+                footprint,
+            })
         };
         deliveries.map(budget_index).collect()
     }
 
-    /// Replaces a delivery with its stub if it `is_offloaded`, and otherwise a stub with its delivery.
-    pub(in crate::worker) fn replace(&self, budget_index: usize, delivery: &Delivery, is_offloaded: bool) {
+    pub(in crate::worker) fn record_offloaded(&self, budget_index: usize) {
         let mut used = self.lock();
-        used.replace(budget_index, delivery);
-        used.offloaded = used.offloaded.saturating_add_signed(if is_offloaded { 1 } else { -1 });
+        used.set_footprint(budget_index, None);
+        self.wake_intake(used);
+    }
+
+    /// Charges a delivery that was fetched again.
+    pub(in crate::worker) fn record_loaded(&self, budget_index: usize, delivery: &Delivery) {
+        let mut used = self.lock();
+        used.set_footprint(budget_index, Some(delivery.footprint()));
         self.wake_intake(used);
     }
 
     /// Charges the view of a delivery that was decoded after it was registered.
     pub(in crate::worker) fn record_decoded(&self, budget_index: usize, delivery: &Delivery) {
-        self.lock().replace(budget_index, delivery);
+        self.lock().set_footprint(budget_index, Some(delivery.footprint()));
     }
 
-    pub(in crate::worker) fn free(&self, budget_index: usize, is_offloaded: bool) {
+    pub(in crate::worker) fn free(&self, budget_index: usize) {
         let mut used = self.lock();
-        used.offloaded = used.offloaded.saturating_sub(usize::from(is_offloaded));
-        let size = used.deliveries.try_remove(budget_index).map_or(0, |(_, delivery)| delivery.footprint());
-        used.bytes = used.bytes.saturating_sub(size);
+        if let Some(registered) = used.deliveries.try_remove(budget_index) {
+            used.refund(registered.footprint);
+        }
         self.wake_intake(used);
     }
 
@@ -237,8 +270,9 @@ impl Budget {
     /// Returns the arrival time and position of the oldest delivery in flight.
     pub(in crate::worker) fn oldest(&self) -> Option<(Duration, Position)> {
         let used = self.lock();
-        let (at, position) =
-            used.deliveries.iter().map(|(_, (at, delivery))| (*at, delivery.position())).min()?;
+        let arrivals =
+            used.deliveries.iter().map(|(_, registered)| (registered.arrived_at, &registered.position));
+        let (at, position) = arrivals.min()?;
         Some((at, position.clone()))
     }
 
@@ -260,9 +294,9 @@ mod tests {
     fn offloaded_delivery_frees_its_capacity_but_stays_in_flight() {
         let budget = Budget::new(Limits::default(), HealthCell::default());
         let position = Position::in_log("orders", 0, 7);
-        let delivery = Delivery::new(position.clone(), Some("payload".into()));
+        let delivery = Delivery::new(position, Some("payload".into()));
         let indexes = budget.register(Duration::ZERO, [&delivery].into_iter());
-        budget.replace(indexes[0], &Delivery::new(position, None), true);
+        budget.record_offloaded(indexes[0]);
         assert_eq!(budget.capacity().messages, Limits::default().deliveries);
         assert_eq!(budget.usage(), (1, 0, 0));
     }

@@ -5,15 +5,18 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::content::Content;
 use crate::activity::Wait;
 use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::flow;
-use crate::flow::Message;
 use crate::flow::claim::Claimed;
 use crate::flow::disposition::{Later, Settled, Unsettled};
 use crate::flow::execution::batch::BatchMember;
 use crate::flow::execution::batch::routes::Sharing;
+use crate::flow::ordering::{HeldKey, Lanes};
+use crate::flow::{LoadedMessage, Message};
+use crate::message::delivery::Position;
 use crate::store::queue::MAX_RUN;
 use crate::store::queued_entry::EntryKind;
 use crate::unwind::caught_at;
@@ -23,7 +26,6 @@ use crate::worker::processing::key_gate::KeyTicket;
 use crate::worker::reports::summary::FinalResult;
 use crate::worker::stored::handover::HandoverState;
 use crate::worker::wait::WaitState;
-use crate::worker::wait::offload::Offloaded;
 use crate::worker::{BatchLimits, Shared};
 
 /// How long a batch waits for the other entries that were taken from the store with its first.
@@ -33,11 +35,10 @@ const RUN_LINGER: Duration = Duration::from_millis(10);
 /// unsettled.
 pub(in crate::worker) struct InFlight {
     pub(in crate::worker) message: Message,
+    pub(in crate::worker) content: Content,
     pub(in crate::worker) wait_state: Option<Box<WaitState>>,
     /// Whether the store has granted a claim for a run since the delivery last waited.
     pub(in crate::worker) was_claimed: bool,
-    /// Set while the delivery in `message` is only a stub, because its content is offloaded.
-    pub(in crate::worker) offloaded: Option<Box<Offloaded>>,
     pub(in crate::worker) handover: HandoverState,
     pub(in crate::worker) assignment: Assignment,
     pub(in crate::worker) ack: Option<Box<dyn AnyAck>>,
@@ -57,19 +58,27 @@ pub(in crate::worker) struct InFlight {
 }
 
 impl InFlight {
-    /// Registers the deliveries that have arrived.
-    pub(in crate::worker) fn receive(shared: &Arc<Shared>, arrived: &mut Vec<ErasedIncoming>) -> Vec<Self> {
+    /// Registers the deliveries that have arrived, and decides their order. Those from a broker are decoded already.
+    pub(in crate::worker) fn receive(
+        shared: &Arc<Shared>,
+        lanes: Lanes,
+        arrived: &mut Vec<ErasedIncoming>,
+    ) -> Vec<Self> {
         let received_at = shared.flow.clock.monotonic();
-        let indexes =
-            shared.budget.register(received_at, arrived.iter().map(|incoming| &incoming.message.delivery));
+        let indexes = shared.budget.register(received_at, arrived.iter().map(|incoming| &incoming.delivery));
         shared.counters.record_received(arrived.len() as u64);
-        let item = |(ErasedIncoming { message, assignment, ack }, budget_index)| {
+        let item = |(ErasedIncoming { delivery, stored, assignment, ack }, budget_index)| {
+            let message = match stored {
+                Some(stored) => *stored,
+                None => Message::new(shared.flow.order_rule.apply(lanes, &delivery)),
+            };
+            let content = Content::new(&shared.flow, delivery);
             let shared = Arc::clone(shared);
             Self {
                 message,
+                content,
                 wait_state: None,
                 was_claimed: false,
-                offloaded: None,
                 handover: HandoverState::default(),
                 assignment,
                 ack: Some(ack),
@@ -86,17 +95,48 @@ impl InFlight {
         arrived.drain(..).zip(indexes).map(item).collect()
     }
 
-    /// Determines the key and fingerprint, unless they are already known.
+    pub(in crate::worker) fn position(&self) -> &Position {
+        self.content.position()
+    }
+
+    pub(in crate::worker) const fn held_key(&self) -> HeldKey {
+        self.message.order().held
+    }
+
+    /// Returns `None` while the content is offloaded or undecoded.
+    pub(in crate::worker) fn loaded(&self) -> Option<LoadedMessage<'_>> {
+        Some(self.message.with(self.content.loaded()?))
+    }
+
+    pub(in crate::worker) const fn is_offloaded(&self) -> bool {
+        self.content.is_offloaded()
+    }
+
+    /// Decodes the content, and determines the key and fingerprint, unless they are already known. Offloaded content
+    /// stays as it is.
     pub(in crate::worker) async fn identify(&mut self) -> Result<(), Unsettled> {
         let flow = &self.shared.flow;
         let closing = Stop(&self.assignment.closing, Some(&self.shared.closing));
-        let decodes = self.message.awaits_decoding(flow);
-        flow::identify(flow, flow.mode.get(), &mut self.message, closing).await?;
-        if decodes {
-            self.shared.budget.record_decoded(self.budget_index, &self.message.delivery);
+        if let Content::Undecoded(delivery) = &self.content {
+            let decoded = Box::pin(flow::decode(flow, &mut self.message, delivery, closing)).await?;
+            self.shared.budget.record_decoded(self.budget_index, &decoded);
+            self.content = Content::Loaded(decoded);
         }
+        let Some(delivery) = self.content.loaded() else { return Ok(()) };
+        flow::identify(flow, flow.mode.get(), &mut self.message, delivery, closing).await?;
         self.wait_state.iter_mut().for_each(|wait_state| wait_state.record_identified());
         Ok(())
+    }
+
+    /// Identifies the message if that needs no wait. Returns whether it is loaded and identified now.
+    pub(in crate::worker) fn try_identify(&mut self) -> bool {
+        self.content.loaded().is_some_and(|delivery| self.message.try_identify(&self.shared.flow, delivery))
+    }
+
+    /// Returns whether it is loaded, and so cheap to identify that the task which claims it can do that.
+    pub(in crate::worker) fn is_cheap_to_identify(&self) -> bool {
+        let is_cheap = |delivery| self.shared.flow.identifier.is_cheap(delivery);
+        self.content.loaded().is_some_and(is_cheap) && !self.message.awaits_real_id()
     }
 
     /// Lets the ack watch a granted claim.
@@ -120,9 +160,13 @@ impl InFlight {
         }
     }
 
-    pub(in crate::worker) fn batch_member<'a>(&'a mut self, claimed: &'a mut Claimed) -> BatchMember<'a> {
+    /// Returns `None` unless it is loaded.
+    pub(in crate::worker) fn batch_member<'a>(
+        &'a mut self,
+        claimed: &'a mut Claimed,
+    ) -> Option<BatchMember<'a>> {
         self.record_claim(claimed);
-        BatchMember { claimed, message: &self.message, stop: self.stop(), starter: self.starter() }
+        Some(BatchMember { claimed, message: self.loaded()?, stop: self.stop(), starter: self.starter() })
     }
 
     /// Returns how this message takes part in batches. While its route can't be read, it is expected to join one.
@@ -132,10 +176,10 @@ impl InFlight {
             None => Sharing::Single,
             Some(batch) if !batch.is_routed => Sharing::Joins,
             Some(_) if self.message.is_skipped(flow) => Sharing::Skipped,
-            Some(_) if self.is_offloaded() || self.message.awaits_decoding(flow) => {
-                self.message.known_sharing().unwrap_or(Sharing::Joins)
-            }
-            Some(_) => self.message.sharing(&**handler),
+            Some(_) => match self.loaded() {
+                Some(message) => message.sharing(&**handler),
+                None => self.message.known_sharing().unwrap_or(Sharing::Joins),
+            },
         }
     }
 
@@ -250,7 +294,7 @@ impl InFlight {
         self.wait_state = None;
         let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
         // A lost ack only causes a redelivery, which gets the stored outcome.
-        let _ = caught_at(self.message.delivery.position(), || settle(ack));
+        let _ = caught_at(self.position(), || settle(ack));
         self.shared.record_settled(result, self.received_at);
     }
 
@@ -258,7 +302,8 @@ impl InFlight {
     /// accepted that.
     pub(in crate::worker) async fn return_later(&mut self, reason: Later, delay: Duration) -> bool {
         // Under a new ID, its attempts would start again, and never end.
-        let keeps_id = self.shared.flow.identifier.identify.keeps_id_in_requeue(&self.message.delivery);
+        let identify = &self.shared.flow.identifier.identify;
+        let keeps_id = self.content.loaded().is_some_and(|delivery| identify.keeps_id_in_requeue(delivery));
         // An entry of the store needs its delay even if the rest of its run was handed back.
         let may_return = self.message.is_queued() || keeps_id && !self.assignment.closing.is_cancelled();
         let Some(ack) = self.ack.as_mut().filter(|_| may_return) else {
@@ -290,6 +335,6 @@ impl Drop for InFlight {
         if self.ack.is_some() {
             self.shared.counters.record_result(FinalResult::Unsettled);
         }
-        self.shared.budget.free(self.budget_index, self.is_offloaded());
+        self.shared.budget.free(self.budget_index);
     }
 }

@@ -104,7 +104,7 @@ impl FairSemaphore {
         } else {
             let busy = by_partition.iter().filter(|(id, queue)| id.is_from_broker() && queue.has_waiters());
             *stored_requests += 1;
-            LaneId::from_run(*stored_requests % busy.count().max(1) as u64)
+            LaneId::Run(*stored_requests % busy.count().max(1) as u64)
         };
         Some(Arc::clone(by_partition.entry(id).or_default()))
     }

@@ -116,8 +116,8 @@ impl<'a> Pipeline<'a> {
                 let settled = pending.completion.finish(&self.shared.flow);
                 pending.item.into_iter().for_each(|item| item.settle(&settled));
                 for (duplicate, outcome) in pending.duplicates {
-                    let Some(outcome) = outcome.get().cloned() else { continue };
-                    let settled = flow::count_duplicate(&self.shared.flow, &duplicate.message, outcome);
+                    let Some((message, outcome)) = duplicate.loaded().zip(outcome.get()) else { continue };
+                    let settled = flow::count_duplicate(&self.shared.flow, message, outcome.clone());
                     duplicate.settle(&settled);
                 }
             }

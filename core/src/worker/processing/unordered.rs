@@ -24,7 +24,7 @@ use super::slow_lanes::SLOW_HANDLER;
 use super::task_queues::TaskQueues;
 use crate::flow::admission::control::Admission;
 use crate::flow::claim::{self, Claimed, NoLease, Starting, Subject};
-use crate::flow::disposition::Disposition;
+use crate::flow::disposition::{Disposition, Later};
 use crate::flow::{self, Completion, Handled, IsolationPermit, Order};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
@@ -44,6 +44,9 @@ const BATCH_QUEUE: usize = 0;
 const SINGLES_QUEUE: usize = 1;
 /// After this time, a task yields before it runs the next handler.
 const TIME_SLICE: Duration = Duration::from_micros(500);
+/// The result of a message whose content is not loaded. It is loaded and decoded after its wait.
+const NOT_LOADED: Handled =
+    Handled::Decided(Disposition::Later { why: Later::NotYet, retry_after: Duration::ZERO });
 
 pub(in crate::worker) struct Unordered {
     shared: Arc<Shared>,
@@ -82,11 +85,7 @@ impl Unordered {
     }
 
     pub(in crate::worker) fn receive(self: &Arc<Self>, mut items: Vec<InFlight>) {
-        let identifier = &self.shared.flow.identifier;
-        let is_slow_to_identify = |item: &mut InFlight| {
-            !identifier.is_cheap(&item.message.delivery) || item.message.awaits_real_id()
-        };
-        for item in items.extract_if(.., is_slow_to_identify) {
+        for item in items.extract_if(.., |item| !item.is_cheap_to_identify()) {
             self.wait_and_enqueue(item, None);
         }
         self.enqueue(items);
@@ -141,17 +140,20 @@ impl Unordered {
 
     /// Claims `items` in one call, without those whose assignment is closing. All of their handlers start immediately.
     async fn claim(
-        &self,
+        self: &Arc<Self>,
         items: &mut Vec<InFlight>,
         admission: &mut Admission,
         permit: IsolationPermit,
     ) -> Vec<Claimed> {
         let flow = &self.shared.flow;
         items.retain(|item| !item.is_closing());
-        for item in &mut *items {
-            item.message.try_identify(flow);
+        for item in items.extract_if(.., |item| item.loaded().is_none()) {
+            self.route_result(item, NOT_LOADED);
         }
-        let subjects: Vec<_> = items.iter().map(|item| Subject::Message(&item.message)).collect();
+        for item in &mut *items {
+            item.try_identify();
+        }
+        let subjects: Vec<_> = items.iter().filter_map(InFlight::loaded).map(Subject::Message).collect();
         let starting = Starting { count: subjects.len(), permit };
         let mut claims = claim::many(flow, flow.mode.get(), &subjects, Order::Any, Some(starting)).await;
         release_claims_of_stored(&self.shared, items, &mut claims).await;
@@ -228,10 +230,13 @@ impl Unordered {
         mut slot: Option<HandlerSlot<'_>>,
     ) -> Handled {
         let Shared { flow, handler, .. } = &*self.shared;
-        if matches!(claimed, Err(NoLease::Behind)) && slot.is_some() && !flow.pause.is_paused() {
+        if matches!(claimed, Err(NoLease::Behind))
+            && slot.is_some()
+            && !flow.pause.is_paused()
+            && let Some(message) = item.loaded()
+        {
             // A duplicate of this message was being claimed, in this batch or another.
-            claimed =
-                Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(&item.message), None)).await;
+            claimed = Box::pin(claim::one(flow, flow.mode.get(), Subject::Message(message), None)).await;
             release_claims_of_stored(
                 &self.shared,
                 std::slice::from_mut(item),
@@ -241,7 +246,8 @@ impl Unordered {
             item.offer_claim(&claimed);
         }
         item.record_claim(&claimed);
-        flow::handle(flow, &**handler, &item.message, claimed, item.signals(), &mut slot).await
+        let Some(message) = item.loaded() else { return NOT_LOADED };
+        flow::handle(flow, &**handler, message, claimed, item.signals(), &mut slot).await
     }
 
     /// Passes on the result of `item`. Returns whether that may have woken another task.

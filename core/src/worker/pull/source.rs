@@ -13,6 +13,7 @@ use crate::cancellation::Signal;
 use crate::clock::Clock;
 use crate::message::marks::near_delivery_limit;
 use crate::names;
+use crate::worker::processing::ordering::LaneId;
 use crate::worker::reader_lease::ReaderLease;
 use crate::worker::{Ack, Assignment, ClaimWatch, Incoming, Lanes, Shared, Source, Worker, WorkerConfig};
 
@@ -137,7 +138,8 @@ impl Sender {
         {
             let mut held = consumer.held();
             for pulled in messages {
-                let lane = consumer.shared.order_rule.lane_id(consumer.config.lanes, &pulled.delivery);
+                let order = consumer.shared.flow.order_rule.apply(consumer.config.lanes, &pulled.delivery);
+                let lane = LaneId::new(order.lane, pulled.delivery.position());
                 let is_near_limit = is_near_limit(&pulled, &held.subscription, lane.is_some());
                 let (number, is_new) = held.receive(&pulled, lane, at);
                 needs_backup |= consumer.rescue.receive(number, &pulled, &held.subscription);

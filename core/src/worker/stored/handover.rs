@@ -44,18 +44,17 @@ use self::unsynced::Unsynced;
 pub(in crate::worker) use self::unsynced::settle_after_syncs;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::disposition::{Disposition, Later};
+use crate::flow::ordering::{HeldKey, OrderingKey};
 use crate::flow::outcome::retries::resolve::{AtBroker, Storing};
 use crate::flow::{Flow, Order};
-use crate::message::delivery::Delivery;
 use crate::message::marks::store_settled_mark;
-use crate::queue_format::{StoredDeadLetter, key_order};
+use crate::queue_format::StoredDeadLetter;
 use crate::store::queue::{
     AcceptRequest, Handover, HandoverKind, HandoverResponse, History, MAX_BYTES, QueueStore,
 };
 use crate::store::system_tables::is_consumer_queue;
 use crate::worker::intake::budget::Hold;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::processing::ordering::OrderRule;
 use crate::worker::reports::summary::FinalResult;
 use crate::worker::wait::location::{self, WaitLocation};
 use crate::worker::{Lanes, Shared};
@@ -70,7 +69,6 @@ const MAX_FIRST_DELAY: Duration = Duration::from_secs(5);
 pub(in crate::worker) struct Handovers {
     has_durable_retries: bool,
     holds_keys: bool,
-    order_rule: OrderRule,
     storing: Storing,
     is_strict: bool,
     /// Whether a [`lookup`] for each message replaces the load of all held keys for each assignment.
@@ -101,20 +99,21 @@ pub(in crate::worker) struct HandoverState {
 enum Obstacle {
     /// It can never be stored, for this reason.
     Unstorable(&'static str),
+    /// Its next turn loads it.
+    NotLoaded,
     Full(String),
     Store(StoreError),
 }
 
 impl Handovers {
     /// Returns `None` if the worker neither stores a broker's messages nor waits for stored ones.
-    pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes, order_rule: OrderRule) -> Option<Self> {
+    pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes) -> Option<Self> {
         let retries = flow.retries.durable;
-        let holds_keys = lanes != Lanes::None && !retries.is_some_and(|retries| retries.overtake);
+        let holds_keys = flow.order_rule.holds_keys(lanes);
         let is_needed = (retries.is_some() || holds_keys) && queue_store(flow).is_ok();
         (is_needed && is_consumer_queue(&flow.queue)).then(|| Self {
             has_durable_retries: retries.is_some(),
             holds_keys,
-            order_rule,
             storing: flow.retries.storing(),
             is_strict: flow.retries.is_strict,
             looks_up_keys: flow.is_own_loop && flow.retries.waits_in_store(),
@@ -131,56 +130,45 @@ impl Handovers {
         self.has_durable_retries || !self.held.is_empty()
     }
 
-    /// Returns the order hash of the key that `delivery` holds while it waits, if any.
-    pub(in crate::worker) fn order(&self, delivery: &Delivery) -> Option<u64> {
-        self.key(delivery).map(|key| key_order(delivery.position().source(), key))
+    const fn holds_whole_queue(&self, order: OrderingKey) -> bool {
+        self.is_strict && matches!(order.held, HeldKey::Shared(_))
     }
 
-    /// Under a strict order, all messages of a queue hold one key.
-    fn key<'a>(&self, delivery: &'a Delivery) -> Option<&'a [u8]> {
-        let key = self.order_rule.held_key(delivery).filter(|_| self.holds_keys)?;
-        Some(if self.holds_whole_queue(delivery) { b"" } else { key })
-    }
-
-    fn holds_whole_queue(&self, delivery: &Delivery) -> bool {
-        self.is_strict && delivery.marks().shares_missing_key
-    }
-
-    /// Returns whether an earlier message that `delivery` must follow may be waiting in the store.
-    fn is_held(&self, delivery: &Delivery) -> bool {
-        self.order(delivery).is_some_and(|order| self.held.contains(order))
-            || self.is_held_by_other_key(delivery)
+    /// Returns whether an earlier message that one with this `order` must follow may be waiting in the store.
+    fn is_held(&self, order: OrderingKey) -> bool {
+        order.held.hash().is_some_and(|hash| self.held.contains(hash)) || self.is_held_by_other_key(order)
     }
 
     /// Returns whether a deployment without the strict order has left the message's own key held.
-    fn is_held_by_other_key(&self, delivery: &Delivery) -> bool {
-        let key =
-            self.order_rule.key(delivery).filter(|key| self.holds_whole_queue(delivery) && !key.is_empty());
-        key.is_some_and(|key| self.held.contains(key_order(delivery.position().source(), key)))
+    fn is_held_by_other_key(&self, order: OrderingKey) -> bool {
+        self.holds_whole_queue(order) && order.carried.is_some_and(|hash| self.held.contains(hash))
     }
 
-    /// Returns whether `delivery` moves into the store if it must wait.
-    fn stores(&self, delivery: &Delivery) -> bool {
-        let keeps_order =
-            || !self.is_strict || (self.holds_whole_queue(delivery) && !self.is_held_by_other_key(delivery));
+    /// Returns whether `item` moves into the store if it must wait.
+    fn stores(&self, item: &InFlight) -> bool {
+        self.storing == Storing::Always
+            || (item.is_near_limit() && self.stores_near_limit(item.message.order()))
+    }
+
+    fn stores_near_limit(&self, order: OrderingKey) -> bool {
         match self.storing {
             Storing::Always => true,
-            Storing::NearLimit => delivery.marks().is_near_limit && keeps_order(),
+            Storing::NearLimit if self.is_strict => {
+                self.holds_whole_queue(order) && !self.is_held_by_other_key(order)
+            }
+            Storing::NearLimit => true,
             Storing::Never => false,
         }
     }
 
-    /// Returns whether `delivery` is ordered and near its limit, so that it moves into the store before it runs.
-    pub(in crate::worker) fn stores_on_arrival(&self, delivery: &Delivery) -> bool {
-        delivery.marks().is_near_limit
-            && self.key(delivery).is_some()
-            && self.stores(delivery)
-            && self.capacity.check().is_ok()
+    /// Returns whether a message with this `order` moves into the store before it runs, if it is near its limit.
+    pub(in crate::worker) fn stores_on_arrival(&self, order: OrderingKey) -> bool {
+        order.held != HeldKey::None && self.stores_near_limit(order) && self.capacity.check().is_ok()
     }
 
     /// Returns the request that stores `item` as a follower.
     fn request(&self, item: &InFlight) -> Result<Handover, Obstacle> {
-        if !self.stores(&item.message.delivery) && item.is_follower() {
+        if !self.stores(item) && item.is_follower() {
             return Err(Obstacle::Unstorable(
                 "earlier messages of its key are still in the store; `einmal queue retries` lists them, and if a dead \
                  letter holds the key, run `einmal redrive` or `einmal archive`",
@@ -204,8 +192,8 @@ impl Handovers {
 
     fn request_within(&self, item: &InFlight, capacity: Option<&Capacity>) -> Result<Handover, Obstacle> {
         let flow = &item.shared.flow;
-        let delivery = &item.message.delivery;
-        if !self.stores(delivery) {
+        let delivery = item.content.loaded().ok_or(Obstacle::NotLoaded)?;
+        if !self.stores(item) {
             return Err(Obstacle::at_broker(flow.retries.at_broker));
         }
         let identity = item.message.identity().filter(|_| item.can_hand_over());
@@ -216,7 +204,12 @@ impl Handovers {
             if delivery.marks().was_settled() {
                 stored = store_settled_mark(stored);
             }
-            StoredDeadLetter::waiting_entry(stored, &identity.key, &flow.queue, self.key(delivery))
+            StoredDeadLetter::waiting_entry(
+                stored,
+                &identity.key,
+                &flow.queue,
+                item.held_key().bytes(delivery),
+            )
         };
         let entry = (delivery.size() <= MAX_BYTES).then(encode).flatten();
         let entry = entry.filter(|entry| entry.body.len() <= MAX_BYTES);
@@ -271,13 +264,12 @@ pub(in crate::worker) async fn hand_over(
     order: Order,
 ) -> Result<FinalResult, Disposition> {
     let was_found = item.handover.is_stored.take() == Some(true);
-    let handovers =
-        shared.handovers_for(item).filter(|_| item.message.dedup_key().is_some() && !item.is_offloaded());
+    let handovers = shared.handovers_for(item).filter(|_| item.message.dedup_key().is_some());
     let (Some(handovers), &Disposition::Later { why, retry_after }) = (handovers, &wait_reason) else {
         return Err(wait_reason);
     };
     if was_found || (why == Later::InProgress && stored::is_running_from_store(handovers, item).await) {
-        handovers.order(&item.message.delivery).into_iter().for_each(|key| handovers.held.hold(key));
+        item.held_key().hash().into_iter().for_each(|key| handovers.held.hold(key));
         // The entry may come from a handover that was never confirmed. Only `Known` says that it is durable.
         let Ok(request) = handovers.request_within(item, None) else { return Ok(FinalResult::Duplicate) };
         return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
@@ -290,8 +282,7 @@ pub(in crate::worker) async fn hand_over(
     }
     let cause = item.cause_of_wait(why, retry_after, Duration::ZERO);
     // An unordered message that stays at its broker blocks nothing, so it is no health issue.
-    let may_hand_over =
-        handovers.has_durable_retries && (shared.has_order || handovers.stores(&item.message.delivery));
+    let may_hand_over = handovers.has_durable_retries && (shared.has_order || handovers.stores(item));
     if location::choose(item.origin(may_hand_over), cause, order) != WaitLocation::Handover {
         return Err(wait_reason);
     }
@@ -313,7 +304,7 @@ async fn store(
     request: Handover,
     (why, retry_after): (Later, Duration),
 ) -> Result<FinalResult, Disposition> {
-    let holds_key = handovers.order(&item.message.delivery).is_some();
+    let holds_key = item.held_key().hash().is_some();
     let stop = item.cancellation();
     match handovers.send(&shared.flow, vec![request], holds_key, stop).await.as_deref() {
         Ok([HandoverResponse::Stored]) => Ok(FinalResult::NotYet),
@@ -328,10 +319,12 @@ impl InFlight {
     /// Returns whether a handover is likely to succeed.
     pub(in crate::worker) fn may_move_into_store(&self) -> bool {
         self.shared.handovers_for(self).is_some_and(|handovers| {
-            handovers.stores(&self.message.delivery)
-                && self.can_hand_over()
-                && handovers.capacity.check().is_ok()
+            handovers.stores(self) && self.can_hand_over() && handovers.capacity.check().is_ok()
         })
+    }
+
+    fn is_near_limit(&self) -> bool {
+        self.content.loaded().is_some_and(|delivery| delivery.marks().is_near_limit)
     }
 
     fn can_hand_over(&self) -> bool {

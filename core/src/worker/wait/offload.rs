@@ -1,20 +1,15 @@
 //! Frees the capacity of deliveries that only wait, if their broker can read them again.
 //!
-//! Only the content is dropped. The [`InFlight`] stays where it is, with its ack, identity, arrival time and wait
-//! state, so that order, counters and stall detection are unaffected.
+//! Only the content is dropped. The [`InFlight`] stays where it is, with its ack, identity, ordering key, arrival time
+//! and wait state, so that order, counters and stall detection are unaffected.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::{MaybeDone, maybe_done};
-
 use crate::cancellation::Stop;
-use crate::message::delivery::Delivery;
 use crate::worker::Shared;
-use crate::worker::input::source::Refetch;
+use crate::worker::intake::content::Content;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::processing::ordering::key_hash;
 
 /// Shorter waits are not worth a second fetch.
 pub(in crate::worker) const OFFLOAD_AFTER: Duration = Duration::from_secs(1);
@@ -30,52 +25,24 @@ pub(in crate::worker) fn offload_delay(shared: &Shared) -> Duration {
         + if shared.has_batch_handler() { shared.flow.batches.window.batch_time() } else { Duration::ZERO }
 }
 
-/// What is needed to restore an offloaded delivery.
-pub(in crate::worker) struct Offloaded {
-    refetch: MaybeDone<Refetch>,
-    /// Whether `refetch` was polled, after which the adapter may hold the content again.
-    is_requested: bool,
-    size: usize,
-    key_hash: Option<u64>,
-}
-
 impl InFlight {
     pub(in crate::worker) fn can_offload(&self) -> bool {
         self.ack.as_ref().is_some_and(|ack| ack.supports_offload())
     }
 
-    pub(in crate::worker) const fn is_offloaded(&self) -> bool {
-        self.offloaded.is_some()
-    }
-
-    /// Returns the delivery's [`key_hash`], even while it is offloaded.
-    pub(in crate::worker) fn key_hash(&self) -> Option<u64> {
-        self.offloaded
-            .as_ref()
-            .map_or_else(|| key_hash(&self.message.delivery), |offloaded| offloaded.key_hash)
-    }
-
     /// Offers the content to the adapter, and returns whether the delivery is offloaded now.
     pub(in crate::worker) fn offload(&mut self) -> bool {
-        if self.offloaded.as_ref().is_some_and(|offloaded| !offloaded.is_requested) {
+        if self.content.is_only_at_broker() {
             return true;
         }
         if self.wait_state.as_ref().is_some_and(|wait_state| wait_state.is_in_outage()) {
             return false;
         }
         let Some(refetch) = self.ack.as_mut().and_then(|ack| ack.offer_offload()) else { return false };
-        let key_hash = self.key_hash();
-        let size = match &self.offloaded {
-            Some(offloaded) => offloaded.size,
-            None => {
-                let delivery = &mut self.message.delivery;
-                let stub = Delivery::new(delivery.position().clone(), None).with_sent_at(delivery.sent_at());
-                self.shared.budget.replace(self.budget_index, &stub, true);
-                std::mem::replace(delivery, stub).size()
-            }
-        };
-        self.offloaded =
-            Some(Box::new(Offloaded { refetch: maybe_done(refetch), is_requested: false, size, key_hash }));
+        if !self.is_offloaded() {
+            self.shared.budget.record_offloaded(self.budget_index);
+        }
+        self.content.offload(refetch);
         self.wait_state.iter_mut().for_each(|wait_state| wait_state.record_offloaded(&self.shared));
         true
     }
@@ -91,41 +58,35 @@ impl InFlight {
 
     /// Returns whether the content was requested and has not arrived yet.
     pub(in crate::worker) fn is_loading(&mut self) -> bool {
-        self.offloaded.as_ref().is_some_and(|offloaded| offloaded.is_requested) && !self.try_load()
+        !self.content.is_only_at_broker() && !self.try_load()
     }
 
     /// Requests the content if it is offloaded, and returns whether it is in memory now.
     pub(in crate::worker) fn try_load(&mut self) -> bool {
-        let Some(offloaded) = &mut self.offloaded else { return true };
-        offloaded.is_requested = true;
-        // Without `unconstrained`, a task that has used up its Tokio budget would miss content that has arrived.
-        let _ = tokio::task::coop::unconstrained(&mut offloaded.refetch).now_or_never();
-        let MaybeDone::Done(Some(delivery)) = &offloaded.refetch else { return false };
-        // After a log was truncated, the position can name another message, which must not get this one's identity.
-        if (delivery.size(), delivery.sent_at()) != (offloaded.size, self.message.delivery.sent_at()) {
+        let Content::Offloaded(offloaded) = &mut self.content else { return true };
+        offloaded.request();
+        // Another message must not get this one's identity.
+        let Some(delivery) = offloaded.fetched().filter(|fetched| offloaded.is_same(fetched)) else {
             return false;
-        }
-        self.shared.budget.replace(self.budget_index, delivery, false);
-        self.message.delivery = delivery.clone();
-        self.offloaded = None;
+        };
+        self.shared.budget.record_loaded(self.budget_index, delivery);
+        self.content = Content::new(&self.shared.flow, delivery.clone());
         true
     }
 
     /// Waits until the content is in memory. Returns `false` if the delivery must be dropped instead, because it is
     /// closing or its broker no longer has it. This is cancel safe.
     pub(in crate::worker) async fn load(&mut self) -> bool {
-        let Some(offloaded) = &mut self.offloaded else { return true };
         let flow = &self.shared.flow;
         let closing = Stop(&self.assignment.closing, Some(&self.shared.closing));
-        offloaded.is_requested = true;
-        loop {
+        while let Content::Offloaded(offloaded) = &mut self.content {
             tokio::select! {
                 biased;
                 () = closing.requested() => return false,
-                () = &mut offloaded.refetch => break,
+                () = offloaded.fetch() => break,
                 () = flow.clock.sleep(REPORT_INTERVAL) => {}
             }
-            let position = self.message.delivery.position();
+            let position = self.content.position();
             flow.client
                 .activity
                 .record_setback(format!("{position} waits to be fetched again from its broker").into());

@@ -142,8 +142,8 @@ fn overlapping_faults_break_no_safety_or_liveness_rule() {
     // With these, keys wait to share a lookup while the pool is full, without and with a rate limit.
     // That depends on their exact traces, so they must stay without skipped records.
     let full_pool = [58, 214];
-    // With these, the messages without a key share one.
-    let shared_key = short_or_long(vec![269, 296], vec![257, 269, 296, 306, 309]);
+    // With these, the messages without a key share one. In 271 and 319, such a message fails in a batch.
+    let shared_key = short_or_long(vec![269, 271, 296], vec![257, 269, 271, 296, 306, 309, 319]);
     let seeds = short_or_long(Vec::from_iter(short), Vec::from_iter(0..4 * Inbox::VARIANTS));
     run_seeds(simulate, seeds.into_iter().chain(full_pool).chain(shared_key));
 }

@@ -126,7 +126,7 @@ impl Refusal {
     fn check_keys(&self, flow: &Flow, batch: &[&mut BatchMember<'_>]) -> Keys {
         // Without an order, each message counts as a key of its own.
         let groups = batch.chunk_by(|one, next| {
-            self.order == Order::Strict && one.message.shares_ordering_key(next.message)
+            self.order == Order::Strict && one.message.order().held.is_same(next.message.order().held)
         });
         let is_single = groups.clone().count() == 1;
         let heads = groups.filter_map(|group| group.first()?.message.dedup_key());

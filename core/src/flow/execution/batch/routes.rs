@@ -71,7 +71,7 @@ fn settle_skipped_duplicates<'a>(router: &dyn Run, members: &mut [BatchMember<'a
         let needs_claim = message.is_queued();
         if is_skipped && !needs_claim {
             *member.claimed = Err(NoLease::SettledByBatch(Settled::Ignored));
-        } else if let Some(key) = message.dedup_key() {
+        } else if let Some(key) = message.state.dedup_key() {
             waiting_duplicates.push(key);
         }
     }
@@ -82,7 +82,7 @@ fn settle_skipped_duplicates<'a>(router: &dyn Run, members: &mut [BatchMember<'a
 fn assign_skipped_role(flow: &Flow, member: &mut BatchMember<'_>, waiting_duplicates: &[&DedupKey]) {
     // A skip stores no outcome, so its duplicate is handled as a new message. If the transaction continued, later
     // messages would overtake that duplicate.
-    let key = member.message.dedup_key();
+    let key = member.message.state.dedup_key();
     let has_waiting_duplicate = key.is_some_and(|key| waiting_duplicates.contains(&key));
     let must_run_alone = !can_share_call(flow, member.claimed);
     if has_waiting_duplicate || must_run_alone {

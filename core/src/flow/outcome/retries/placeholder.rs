@@ -8,7 +8,6 @@ use std::time::Duration;
 use crate::dead_letter::DeadLetterReason;
 use crate::flow::Flow;
 use crate::flow::disposition::Settled;
-use crate::message::delivery::Delivery;
 use crate::store::queue::History;
 
 /// The retention of the failed record. If it expired, a duplicate would be accepted behind its own placeholder.
@@ -39,14 +38,5 @@ pub(crate) fn is_needed(settled: &Settled) -> bool {
 impl Flow {
     pub(crate) fn dead_letter_holds_key(&self) -> bool {
         self.retries.durable.is_some_and(|retries| retries.dead_letter_holds_key)
-    }
-
-    /// Returns whether `delivery` has an ordering key that its dead letter could hold.
-    pub(in crate::flow) fn has_own_key(&self, delivery: &Delivery) -> bool {
-        let is_ignored = |key: &[u8]| {
-            let ignored = self.ignored_key.as_ref().filter(|_| !delivery.is_ordered_by_field());
-            ignored.is_some_and(|ignored| key.eq_ignore_ascii_case(ignored.as_bytes()))
-        };
-        delivery.ordering_key().is_some_and(|key| !key.is_empty() && !is_ignored(key))
     }
 }

@@ -10,7 +10,7 @@ use crate::clock::{Timestamp, jittered};
 use crate::error::ErrorChain;
 use crate::flow::execution::crash_loop;
 use crate::flow::outcome::deferral;
-use crate::flow::{AttemptError, Flow, Lease, Message};
+use crate::flow::{AttemptError, Flow, Lease, LoadedMessage, Message};
 use crate::message::format::celery;
 use crate::policy::Backoff;
 use crate::queue_format::history;
@@ -61,7 +61,7 @@ pub(in crate::flow) fn request_rules(flow: &Flow, entry: Option<&QueuedEntry>) -
 }
 
 /// Sets the rules with which a granted claim stores the failure of `message`.
-pub(in crate::flow) fn set_failure_rules(flow: &Flow, message: &Message, claim: &mut Claim) {
+pub(in crate::flow) fn set_failure_rules(flow: &Flow, message: LoadedMessage<'_>, claim: &mut Claim) {
     let entry = message.queued().map(|entry| &**entry);
     if message.is_retried_by_caller && !is_durable(flow, entry) {
         return;
@@ -69,7 +69,7 @@ pub(in crate::flow) fn set_failure_rules(flow: &Flow, message: &Message, claim: 
     claim.rules.max_delay = flow.policy.rules().max_delay;
     // An outage may have used up the deadline and the tries, and the first error after it must not be the last.
     let has_failed_enough = claim.counters.failures >= MIN_TRIES - 1 || !limits(flow, entry).outlasts_outages;
-    if has_failed_enough && is_last_try(flow, entry, claim, celery::eta(&message.delivery)) {
+    if has_failed_enough && is_last_try(flow, entry, claim, celery::eta(message.delivery)) {
         claim.rules.max_failures = claim.counters.failures.saturating_add(1);
     }
 }
@@ -160,7 +160,7 @@ pub(in crate::flow) fn next_try(
 fn max_blocking_delay(flow: &Flow, message: &Message, age: Duration) -> Option<Duration> {
     // A total outage aligns the wait with others, which lengthens it.
     let max = if flow.batches.outage.is_on() { MAX_BLOCKING_DELAY / 2 } else { MAX_BLOCKING_DELAY };
-    (message.blocks_partition && flow.retries.wakes_early && age < BLOCKING_PERIOD).then_some(max)
+    (message.blocks_partition(flow) && flow.retries.wakes_early && age < BLOCKING_PERIOD).then_some(max)
 }
 
 /// Returns the delay after `tries` failed tries, of a message whose retries end when its `age` reaches `limit`.

@@ -7,18 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{MaybeDone, maybe_done};
 use tokio::sync::{mpsc, watch};
 
 use super::{Events, Head, ended, split};
 use crate::activity::STALL_AFTER;
 use crate::clock::timeout;
 use crate::message::delivery::Delivery;
-use crate::worker::input::erased::ErasedIncoming;
+use crate::worker::input::erased::{AnyAck, ErasedIncoming};
 use crate::worker::intake::budget::BlockCause;
+use crate::worker::intake::content::Content;
 use crate::worker::quota::Amount;
 use crate::worker::wait::offload::{OFFER_INTERVAL, OFFLOAD_AFTER};
-use crate::worker::{Refetch, Shared};
+use crate::worker::{Assignment, Shared};
 
 /// How many offloaded messages are requested ahead of their turn.
 const READ_AHEAD: usize = 32;
@@ -45,9 +45,11 @@ impl Backlog {
             self.queue.push_back(next);
         }
         self.is_refetching = false;
-        for offloaded in self.queue.iter_mut().take(READ_AHEAD).filter_map(|next| next.offloaded.as_mut()) {
-            offloaded.request();
-            self.is_refetching = true;
+        for next in self.queue.iter_mut().take(READ_AHEAD) {
+            if let Content::Offloaded(offloaded) = &mut next.content {
+                offloaded.request();
+                self.is_refetching = true;
+            }
         }
         Some(self.queue.pop_front()?.decode(Arc::clone(&self.shared)).boxed())
     }
@@ -80,69 +82,60 @@ impl Backlog {
 
 /// A message that is not decoded yet.
 pub(super) struct Waiting {
-    incoming: ErasedIncoming,
+    content: Content,
+    assignment: Assignment,
+    ack: Box<dyn AnyAck>,
     charge: Charge,
-    offloaded: Option<Offloaded>,
-}
-
-struct Offloaded {
-    refetch: MaybeDone<Refetch>,
-    /// Whether `refetch` was polled, after which the adapter may hold the content again.
-    is_requested: bool,
-}
-
-impl Offloaded {
-    fn request(&mut self) {
-        if !std::mem::replace(&mut self.is_requested, true) {
-            let _ = (&mut self.refetch).now_or_never();
-        }
-    }
 }
 
 impl Waiting {
-    pub(super) const fn new(incoming: ErasedIncoming, charge: Charge) -> Self {
-        Self { incoming, charge, offloaded: None }
+    pub(super) fn new(
+        ErasedIncoming { delivery, assignment, ack, .. }: ErasedIncoming,
+        charge: Charge,
+    ) -> Self {
+        Self { content: Content::Undecoded(delivery), assignment, ack, charge }
     }
 
     /// Offers the content to the adapter, and returns whether the message is offloaded now.
     fn offload(&mut self) -> bool {
-        if self.offloaded.as_ref().is_some_and(|offloaded| !offloaded.is_requested) {
+        if self.content.is_only_at_broker() {
             return true;
         }
-        let ErasedIncoming { message, ack, .. } = &mut self.incoming;
-        let Some(refetch) = ack.supports_offload().then(|| ack.offer_offload()).flatten() else {
+        let Some(refetch) = self.ack.supports_offload().then(|| self.ack.offer_offload()).flatten() else {
             return false;
         };
-        message.delivery = Delivery::new(message.delivery.position().clone(), None);
-        self.offloaded = Some(Offloaded { refetch: maybe_done(refetch), is_requested: false });
+        self.content.offload(refetch);
         self.charge.set(Amount::default());
         true
     }
 
-    async fn decode(mut self, shared: Arc<Shared>) -> (Events, Charge) {
-        let assignment = self.incoming.assignment.clone();
-        let is_loaded = tokio::select! {
+    async fn decode(self, shared: Arc<Shared>) -> (Events, Charge) {
+        let Self { content, assignment, ack, mut charge } = self;
+        let delivery = tokio::select! {
             biased;
-            () = ended(&shared, &assignment) => false,
-            is_loaded = self.load(&shared) => is_loaded,
+            () = ended(&shared, &assignment) => None,
+            delivery = load(&shared, content, &mut charge) => delivery,
         };
-        (if is_loaded { split(shared, self.incoming).await } else { Events::new() }, self.charge)
+        let Some(delivery) = delivery else { return (Events::new(), charge) };
+        (split(shared, ErasedIncoming { delivery, stored: None, assignment, ack }).await, charge)
     }
+}
 
-    /// Returns `false` if the broker no longer has the message.
-    async fn load(&mut self, shared: &Shared) -> bool {
-        let Some(Offloaded { mut refetch, .. }) = self.offloaded.take() else { return true };
-        if timeout(&*shared.flow.clock, STALL_AFTER, &mut refetch).await.is_none() {
-            let position = self.incoming.message.delivery.position();
-            let reason = format!("{position} can't be decoded until it is fetched again from its broker");
-            let _issue = shared.budget.hold(BlockCause::IdLookup).with_reason(reason);
-            (&mut refetch).await;
-        }
-        let MaybeDone::Done(Some(delivery)) = refetch else { return false };
-        self.charge.set(Amount::of_one(delivery.size()));
-        self.incoming.message.delivery = delivery;
-        true
+/// Returns `None` if the broker no longer has the message.
+async fn load(shared: &Shared, content: Content, charge: &mut Charge) -> Option<Delivery> {
+    let position = content.position().clone();
+    let mut offloaded = match content {
+        Content::Loaded(delivery) | Content::Undecoded(delivery) => return Some(delivery),
+        Content::Offloaded(offloaded) => offloaded,
+    };
+    if timeout(&*shared.flow.clock, STALL_AFTER, offloaded.fetch()).await.is_none() {
+        let reason = format!("{position} can't be decoded until it is fetched again from its broker");
+        let _issue = shared.budget.hold(BlockCause::IdLookup).with_reason(reason);
+        offloaded.fetch().await;
     }
+    let delivery = offloaded.fetched()?.clone();
+    charge.set(Amount::of_one(delivery.size()));
+    Some(delivery)
 }
 
 /// A message's share of what all backlogs hold in memory.

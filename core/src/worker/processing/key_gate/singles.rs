@@ -121,7 +121,7 @@ impl Singles {
     fn can_claim_later(&self, keys: &Keys, now: Duration) -> bool {
         let Shared { flow, handler, .. } = &*keys.shared;
         let partitions = self.granted.iter().map(|&(key, _)| {
-            flow.tx.share.partition(keys.head(key)?.message.delivery.position(), /* is_stored */ false)
+            flow.tx.share.partition(keys.head(key)?.position(), /* is_stored */ false)
         });
         // Keys beyond the allowance would go to their own lanes, and be claimed one by one.
         let admits_more = |allowance| self.granted.len() < allowance;
@@ -161,8 +161,7 @@ impl ReadyKeys for Singles {
         let backlog = waiting.iter().take(MIN_LANE_BACKLOG).take_while(|item| item.runs_singly());
         let needs_lane = backlog.count() == MIN_LANE_BACKLOG
             || keys.shared.slow_lanes.contains(id)
-            || head.is_offloaded()
-            || !keys.shared.flow.identifier.is_cheap(&head.message.delivery)
+            || !head.is_cheap_to_identify()
             || head.awaits_held_keys()
             || head.is_key_held()
             || head.must_leave_broker();

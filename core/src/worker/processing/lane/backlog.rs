@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::clock::Clock;
-use crate::flow::Message;
+use crate::flow::LoadedMessage;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::processing::ordering::{LaneId, key_hash};
+use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
 use crate::worker::reports::blocked_partitions::DELAYED_AFTER;
 use crate::worker::wait::offload::{OFFER_INTERVAL, OFFLOAD_AFTER};
@@ -47,7 +47,7 @@ impl Backlog<'_> {
     pub(super) async fn during_attempt(
         self,
         shared: &Shared,
-        head: &Message,
+        head: LoadedMessage<'_>,
         deliveries: &mut [InFlight],
         delays_others: &AtomicBool,
     ) -> Infallible {
@@ -55,14 +55,14 @@ impl Backlog<'_> {
             self.offload_after(OFFLOAD_AFTER, deliveries, InFlight::offload).await
         };
         self.clock.sleep(OFFLOAD_AFTER).await;
-        let key = key_hash(&head.delivery);
+        let key = head.order().carried;
         loop {
             if self.can_offload {
                 self.all_from_back(deliveries, InFlight::offload);
             }
             let now = self.clock.monotonic();
             if !self.all_from_back(deliveries, |item| {
-                now < item.received_at + DELAYED_AFTER || item.key_hash() == key
+                now < item.received_at + DELAYED_AFTER || item.message.order().carried == key
             }) {
                 delays_others.store(true, Ordering::Relaxed);
                 blocked.record(shared, head.delivery.position(), OFFER_INTERVAL);

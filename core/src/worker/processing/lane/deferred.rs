@@ -13,6 +13,7 @@ use super::run::Blocked;
 use crate::flow::claim::NoLease;
 use crate::flow::disposition::{Disposition, Later};
 use crate::flow::execution::batch;
+use crate::flow::ordering::HeldKey;
 use crate::flow::{self, Handled, Lease, Order};
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::stored::handover::{MAX_CALL_LEN, hand_over, hand_over_batch};
@@ -140,22 +141,21 @@ impl Lane<'_> {
         let flow = &self.shared.flow;
         let handler = &*self.shared.handler;
         let items: Vec<_> = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
-        let mut previous = None;
+        let mut previous = HeldKey::None;
         let mut unused = Vec::new();
         let mut calls = Vec::new();
         for (item, claimed) in items.iter().zip(self.claims.by_ref()) {
-            let follows =
-                previous.replace(&item.message).is_some_and(|other| item.message.shares_ordering_key(other));
+            let follows = std::mem::replace(&mut previous, item.held_key()).is_same(item.held_key());
             let claimed = if follows && !hands_over {
                 unused.extend(claimed);
                 None
             } else {
                 Some(claimed)
             };
-            let message = &item.message;
+            let message = item.loaded();
             let signals = item.signals();
             calls.push(async move {
-                match flow::handle(flow, handler, message, claimed?, signals, &mut ()).await {
+                match flow::handle(flow, handler, message?, claimed?, signals, &mut ()).await {
                     Handled::Decided(reason) => Some(reason),
                     Handled::Succeeded(_) | Handled::HeldBack => None,
                 }

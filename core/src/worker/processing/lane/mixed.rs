@@ -57,7 +57,7 @@ impl Lane<'_> {
         let mut behind = Vec::new();
         let mut blocked_key = None;
         for item in std::mem::take(&mut self.deliveries) {
-            // The messages of a key are adjacent. One that has just returned may not show its key until it is decoded.
+            // The messages of a key are adjacent.
             let key = item.ticket.as_ref().map(|ticket| ticket.key);
             if item.is_offloaded() || blocked_key == Some(key) {
                 blocked_key = Some(key);

@@ -130,7 +130,7 @@ impl Lane<'_> {
         let Shared { flow, handler, .. } = self.shared;
         let members = self.deliveries.iter_mut().zip(self.claims.as_mut_slice());
         let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
-        let members = members.map(|(item, claimed)| item.batch_member(claimed)).collect();
+        let members = members.map_while(|(item, claimed)| item.batch_member(claimed)).collect();
         let run = Box::pin(batch::run(flow, &**handler, members, Order::Strict, split_at, batch_slot));
         let offloading = self.backlog.offload_after(offload_delay(self.shared), &mut [], InFlight::offload);
         tokio::select! {
@@ -166,7 +166,7 @@ impl Lane<'_> {
         // A batch handler may have run the messages behind the head already.
         let behind = if in_batches { &mut [] } else { behind };
         head.record_claim(&claimed);
-        let message = &head.message;
+        let Some(message) = head.loaded() else { return Some(Blocked::TurnEnds) };
         let signals = head.signals();
         let delays_others = &AtomicBool::new(false);
         let mut caller = LaneCaller {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{OptionFuture, join, join_all};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::Lane;
 use crate::clock::timeout;
@@ -118,7 +117,7 @@ impl Lane<'_> {
     async fn identify(&mut self) -> Stage {
         let flow = &self.shared.flow;
         let count = self.loaded_count(self.look_ahead());
-        if self.deliveries.iter_mut().take(count).all(|item| item.message.try_identify(flow)) {
+        if self.deliveries.iter_mut().take(count).all(InFlight::try_identify) {
             return Ok(());
         }
         let mut lookups = self.deliveries.iter_mut().take(count).map(InFlight::identify);
@@ -205,7 +204,7 @@ impl Lane<'_> {
             admission.extend_to(ready_count)
         };
         let subjects: Vec<_> =
-            self.deliveries.iter().take(count).map(|item| Subject::Message(&item.message)).collect();
+            self.deliveries.iter().take(count).map_while(InFlight::loaded).map(Subject::Message).collect();
         // Without batches, only the head can start immediately, and only if the pipeline can take its outcome.
         let starting_count = if in_batches { count } else { usize::from(self.pipeline.len() < self.depth) };
         let starting = Some(Starting { count: starting_count, permit }).filter(|starting| starting.count > 0);
@@ -245,7 +244,6 @@ impl Lane<'_> {
 
     /// Returns how many messages in a row, from the head on, the next claim may include.
     fn claimable_count(&self) -> usize {
-        let flow = &self.shared.flow;
         let max = match self.mode.is_enforced() {
             true if self.runs_singly => self.batch_size.current(),
             true => self.batch_len(),
@@ -254,7 +252,7 @@ impl Lane<'_> {
         let ends_turn = if self.runs_singly { Sharing::Joins } else { Sharing::Single };
         let is_ready = |item: &&InFlight| {
             let needs_lookup_first = item.awaits_lookup() && !item.looks_up_during_claim();
-            let needs_identifying = item.message.awaits_decoding(flow) || item.message.awaits_real_id();
+            let needs_identifying = item.loaded().is_none() || item.message.awaits_real_id();
             !needs_identifying && !item.awaits_handover() && !needs_lookup_first
         };
         let ready = self.deliveries.iter().take(self.loaded_count(max)).take_while(is_ready);
@@ -263,15 +261,7 @@ impl Lane<'_> {
             return ready.count();
         }
         let mut keys = HashSet::new();
-        ready.take_while(|item| self.order_hash(item).is_none_or(|key| keys.insert(key))).count()
-    }
-
-    /// Returns a hash that the messages of one ordering key share.
-    fn order_hash(&self, item: &InFlight) -> Option<u64> {
-        match item.message.queued() {
-            Some(entry) => Some(entry.place.order),
-            None => self.shared.order_rule.key(&item.message.delivery).map(|key| xxh3_64(key)),
-        }
+        ready.take_while(|item| item.held_key().hash().is_none_or(|key| keys.insert(key))).count()
     }
 
     /// Runs the claimed messages, and releases the claims that are left.

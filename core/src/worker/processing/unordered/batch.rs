@@ -26,7 +26,7 @@ impl Unordered {
             self.route_completions(&mut remaining);
             self.finish_without_handler(&mut remaining).await;
             let open = remaining.iter_mut().filter(|(_, claimed)| batch::can_join_batch(claimed));
-            let members: Vec<_> = open.map(|(item, claimed)| item.batch_member(claimed)).collect();
+            let members: Vec<_> = open.filter_map(|(item, claimed)| item.batch_member(claimed)).collect();
             if members.is_empty() {
                 break;
             }

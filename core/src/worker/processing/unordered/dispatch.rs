@@ -9,9 +9,10 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::{BATCH_QUEUE, MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
 use crate::clock::timeout;
+use crate::flow::ordering::LaneKind;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::fair_semaphore::FairPermit;
-use crate::worker::processing::ordering::{LaneId, Lanes};
+use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::run_capacity::RunCapacity;
 
 /// How often deliveries that wait for a slot are checked, and dropped if their assignment is closing. The revocation
@@ -124,15 +125,12 @@ impl Unordered {
 
     /// Returns the partition in whose queue `item` waits for a slot. Partitions have queues only under `order_by_key`.
     fn partition_of(&self, item: &InFlight) -> Option<LaneId> {
-        let order_rule = &self.shared.order_rule;
-        if !order_rule.orders_by_key() {
+        if !self.shared.flow.order_rule.orders_by_key() {
             return None;
         }
-        match item.message.queued() {
-            // All stored messages share the same queues, so the number of the run does not matter.
-            Some(_) => Some(LaneId::from_run(0)),
-            None => order_rule.lane_id(Lanes::Partition, &item.message.delivery),
-        }
+        // All stored messages share the same queues, so the number of the run does not matter.
+        let kind = if item.message.is_queued() { LaneKind::Run(0) } else { LaneKind::Partition };
+        LaneId::new(kind, item.position())
     }
 
     /// Waits briefly for more slots. Under load they are freed one at a time, and each would cost the server a commit

@@ -21,7 +21,7 @@ pub(in crate::worker) async fn hand_over_batch(
     let mut holds_keys = None;
     for (item, reason) in waiting.iter_mut().take(max_len) {
         let Some(Disposition::Later { why: Later::NotYet, retry_after }) = *reason else { break };
-        let holds_key = handovers.key(&item.message.delivery).is_some();
+        let holds_key = item.held_key().hash().is_some();
         if *holds_keys.get_or_insert(holds_key) != holds_key
             || bytes >= max_bytes.min(handovers.calls.max_bytes())
         {

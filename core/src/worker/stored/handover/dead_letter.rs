@@ -3,7 +3,7 @@
 //! Invariant: A dead letter holds its key even if its message was offloaded.
 //! Tested by `no_message_overtakes_a_dead_letter_in_a_backlog`.
 
-use super::{Handovers, Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
+use super::{Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
 use crate::flow::disposition::{Disposition, Later, Settled, Unsettled};
 use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
 use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
@@ -23,16 +23,13 @@ pub(in crate::worker) async fn hold_key(
     item: &mut InFlight,
     settled: Settled,
 ) -> Disposition {
-    // An offloaded message has no key, and one that was fetched again may have yet to be decoded.
     if !item.load().await {
         return Disposition::Unsettled(Unsettled::Cancelled);
     }
     if let Err(unsettled) = item.identify().await {
         return Disposition::Unsettled(unsettled);
     }
-    let has_own_key =
-        |handovers: &&Handovers| handovers.key(&item.message.delivery).is_some_and(|key| !key.is_empty());
-    let handovers = shared.handovers_for(item).filter(has_own_key);
+    let handovers = shared.handovers_for(item).filter(|_| item.held_key().is_own());
     let Some(handovers) = handovers else { return Disposition::Settle(settled) };
     let request = match handovers.request(item) {
         Ok(request) => Handover {
@@ -42,7 +39,7 @@ pub(in crate::worker) async fn hold_key(
             ..request
         },
         Err(Obstacle::Unstorable(cause)) => {
-            tracing::warn!(position = %item.message.delivery.position(), cause, "a dead letter can't hold its key");
+            tracing::warn!(position = %item.position(), cause, "a dead letter can't hold its key");
             return Disposition::Settle(settled);
         }
         Err(obstacle) => return item.wait_in_place(obstacle, Later::NotYet, RETRY_AFTER_FULL),

@@ -22,13 +22,13 @@ impl InFlight {
     /// Like [`is_follower`](Self::is_follower), for a message that may not be identified yet.
     pub(in crate::worker) fn is_key_held(&self) -> bool {
         let handovers = self.shared.handovers_for(self).filter(|handovers| !handovers.held.is_empty());
-        handovers.is_some_and(|handovers| handovers.is_held(&self.message.delivery))
+        handovers.is_some_and(|handovers| handovers.is_held(self.message.order()))
     }
 
     /// Returns whether it is ordered and near its delivery limit, so that it moves into the store before it runs.
     pub(in crate::worker) fn must_leave_broker(&self) -> bool {
-        let handovers = self.shared.handovers_for(self);
-        handovers.is_some_and(|handovers| handovers.stores_on_arrival(&self.message.delivery))
+        let handovers = self.shared.handovers_for(self).filter(|_| self.is_near_limit());
+        handovers.is_some_and(|handovers| handovers.stores_on_arrival(self.message.order()))
             && self.can_hand_over()
     }
 
@@ -38,7 +38,7 @@ impl InFlight {
 
     /// Returns whether it must be offered to the store instead of being claimed.
     pub(in crate::worker) fn awaits_handover(&self) -> bool {
-        !self.handover.needs_claim && self.needs_storing()
+        !self.handover.needs_claim && self.loaded().is_some() && self.needs_storing()
     }
 
     /// Returns whether the held keys of its assignment have yet to be loaded, or its own key to be looked up.
@@ -47,8 +47,7 @@ impl InFlight {
             if handovers.looks_up_keys {
                 return self.awaits_lookup();
             }
-            handovers.holds_keys
-                && !handovers.held.are_loaded(&self.assignment, self.message.delivery.position())
+            handovers.holds_keys && !handovers.held.are_loaded(&self.assignment, self.position())
         })
     }
 }
@@ -68,7 +67,7 @@ pub(in crate::worker) async fn hand_over_followers(
         }
     } else if !handovers.looks_up_keys && head.awaits_held_keys() {
         let closing = head.closing();
-        let load = handovers.held.load(flow, &head.assignment, head.message.delivery.position());
+        let load = handovers.held.load(flow, &head.assignment, head.position());
         let loaded = tokio::select! {
             biased;
             () = closing.requested() => return None,
@@ -125,14 +124,14 @@ fn collect(
     let mut staying = HashSet::new();
     let mut moving = HashSet::new();
     for (index, item) in deliveries.iter_mut().enumerate() {
-        if item.is_offloaded() || !item.message.try_identify(&shared.flow) {
+        if !item.try_identify() {
             break;
         }
         // It never runs, so the later messages of its key may overtake it.
         if item.message.is_skipped(&shared.flow) {
             continue;
         }
-        let order = handovers.order(&item.message.delivery);
+        let order = item.held_key().hash();
         if staying.contains(&order) || !item.needs_storing() {
             staying.insert(order);
             continue;

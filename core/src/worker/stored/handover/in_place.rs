@@ -41,7 +41,7 @@ impl Obstacle {
 impl InFlight {
     /// Reports `obstacle`, and returns a wait that ends after `due_in`, or when the handover is worth another try.
     pub(super) fn wait_in_place(&mut self, obstacle: Obstacle, why: Later, due_in: Duration) -> Disposition {
-        let position = self.message.delivery.position();
+        let position = self.position();
         let (retry_after, reason) = match obstacle {
             Obstacle::Store(error) if error.is_fatal() => {
                 return Disposition::Unsettled(Unsettled::Store(error));
@@ -53,6 +53,7 @@ impl InFlight {
                         .then(&error),
                 ),
             ),
+            Obstacle::NotLoaded => (Duration::ZERO, None),
             Obstacle::Full(reason) => (due_in.min(RETRY_AFTER_FULL), Some(reason.into())),
             Obstacle::Unstorable(cause) => {
                 let waited = self.shared.flow.clock.monotonic().saturating_sub(self.received_at);
@@ -74,7 +75,7 @@ impl InFlight {
     }
 
     fn describe_wait(&self, cause: &str) -> IssueText {
-        let position = self.message.delivery.position();
+        let position = self.position();
         let text = IssueText::from(format!(
             "{position} waits in place, with the messages behind it, because {cause}"
         ));

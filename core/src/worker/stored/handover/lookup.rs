@@ -34,7 +34,7 @@ impl InFlight {
 
     fn order_to_look_up(&self) -> Option<u64> {
         let handovers = self.shared.handovers_for(self).filter(|handovers| handovers.looks_up_keys)?;
-        let order = handovers.order(&self.message.delivery)?;
+        let order = self.held_key().hash()?;
         (self.handover.free_order != Some(order) && !handovers.held.contains(order)).then_some(order)
     }
 }
@@ -82,9 +82,7 @@ pub(in crate::worker) async fn find_free_keys(
 /// Marks the messages of the `free` keys. All `deliveries` must have been received before that lookup began.
 pub(in crate::worker) fn mark_free_keys(deliveries: &mut VecDeque<InFlight>, free: &HashSet<u64>) {
     for item in deliveries {
-        let order =
-            item.shared.handover.as_ref().and_then(|handovers| handovers.order(&item.message.delivery));
-        if let Some(order) = order.filter(|order| free.contains(order)) {
+        if let Some(order) = item.held_key().hash().filter(|order| free.contains(order)) {
             item.handover.free_order = Some(order);
         }
     }

@@ -32,7 +32,7 @@ pub(in crate::worker) async fn release_claims_of_stored(
     let flow = &shared.flow;
     let mut records = Vec::new();
     for (item, claimed) in items.iter_mut().zip(claims) {
-        if flow.reports.rewind.is_unfinished(flow, &item.message, claimed) {
+        if item.loaded().is_some_and(|message| flow.reports.rewind.is_unfinished(flow, message, claimed)) {
             records.push(record_unless_stored(shared, item));
         }
     }
@@ -56,8 +56,8 @@ async fn record_unless_stored(shared: &Shared, item: &mut InFlight) {
                 (None, None) => true,
             };
     }
-    if item.handover.was_only_in_broker {
-        flow.reports.rewind.record_unfinished(flow, &item.message);
+    if let Some(message) = item.loaded().filter(|_| item.handover.was_only_in_broker) {
+        flow.reports.rewind.record_unfinished(flow, message);
     }
 }
 

@@ -233,7 +233,7 @@ impl InFlight {
             ack,
             dead_letter,
             result,
-            position: self.message.delivery.position().clone(),
+            position: self.position().clone(),
             lost: self.assignment.lost.clone(),
             received_at: self.received_at,
             due_at: self.shared.flow.clock.monotonic() + SYNC_TIME,

@@ -10,11 +10,12 @@ use super::share::Permit;
 use super::{InFlightEntries, QueueSource, Role};
 use crate::dead_letter::DeadLetterReason;
 use crate::flow::Message;
+use crate::flow::ordering::{HeldKey, LaneKind, OrderingKey};
 use crate::flow::outcome::retries::placeholder;
 use crate::message::fingerprint::Fingerprint;
 use crate::message::id::{DedupKey, MessageId};
 use crate::message::identify::Identity;
-use crate::message::stand_in::is_stand_in;
+use crate::message::stand_in::StandInKey;
 use crate::process_state::server::ServerId;
 use crate::queue_format::DecodedEntry;
 use crate::queue_format::empty_key_order;
@@ -66,18 +67,22 @@ impl QueueSource<'_> {
             // This is an outbox message that only its record key orders.
             _ => decoded.key_and_fingerprint.is_none() && decoded.delivery.key().is_none(),
         });
+        let held = match has_order {
+            false => HeldKey::None,
+            true if is_keyless => HeldKey::Shared(place.order),
+            true => HeldKey::Own(place.order),
+        };
         let stored_key = decoded.as_ref().and_then(|decoded| decoded.key_and_fingerprint.as_ref());
         // The IDs of plain jobs come from their producers.
-        let has_stand_in_id = self.shared.flow.message_identifier().is_some()
-            && stored_key.is_some_and(|(key, _)| is_stand_in(key.id().as_str()));
+        let may_have_stand_in = self.shared.flow.message_identifier().is_some();
+        let stand_in = stored_key.filter(|_| may_have_stand_in).and_then(|(key, _)| StandInKey::parse(key));
         let is_placeholder = is_first && placeholder::is_marked(&history);
         let entry = Arc::new(QueuedEntry {
             kind,
-            can_hold_key: has_order
-                && !is_keyless
+            can_hold_key: held.is_own()
                 && kind != EntryKind::Redriven
                 && self.shared.flow.dead_letter_holds_key(),
-            has_stand_in_id,
+            stand_in,
             has_other_source: kind == EntryKind::Stored
                 && decoded
                     .as_ref()
@@ -123,8 +128,10 @@ impl QueueSource<'_> {
             return None;
         }
         let identity = Identity { key, fingerprint, content: None };
-        let message = Message::from_queue((self.prepare)(delivery), identity, entry);
+        let order = OrderingKey { lane: run.lane.map_or(LaneKind::None, LaneKind::Run), held, carried: None };
+        let stored = Some(Box::new(Message::from_queue(order, identity, entry)));
+        let delivery = (self.prepare)(delivery);
         let assignment = Assignment { closing: run.closing.clone(), ..Assignment::default() };
-        Some(ErasedIncoming { message, assignment, ack: Box::new(ack) })
+        Some(ErasedIncoming { delivery, stored, assignment, ack: Box::new(ack) })
     }
 }

@@ -14,6 +14,7 @@ use crate::claim::Phase;
 use crate::error::StoreError;
 use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
 use crate::message::id::DedupKey;
+use crate::message::stand_in::StandInKey;
 use crate::operator::Operator;
 use crate::process_state::server::{PerServer, ServerId};
 use crate::queue_format::{entry_id, successors};
@@ -57,9 +58,9 @@ impl QueueAck {
         task::spawn(async move {
             let server = self.entry.run.server;
             let check = async {
-                match self.entry.has_stand_in_id {
-                    true => in_flight.check_stand_in(&key, server).await,
-                    false => in_flight.check(&key, server).await,
+                match &self.entry.stand_in {
+                    Some(stand_in) => in_flight.check_stand_in(stand_in, server).await,
+                    None => in_flight.check(&key, server).await,
                 }
             };
             let Some(checked) = in_flight.local.while_on(server, check).await else { return };
@@ -81,13 +82,18 @@ impl InFlightEntries {
     }
 
     /// A redrive stores the successors before it removes the dead letter, so they are read after it.
-    async fn check_stand_in(&self, key: &DedupKey, server: Option<ServerId>) -> Result<Verdict, StoreError> {
+    async fn check_stand_in(
+        &self,
+        stand_in: &StandInKey,
+        server: Option<ServerId>,
+    ) -> Result<Verdict, StoreError> {
+        let key = stand_in.key();
         let store = &self.store;
         let verdict = self.check(key, server).await?;
         if verdict != Verdict::Done {
             return Ok(verdict);
         }
-        for successor in successors::read(store, key).await? {
+        for successor in successors::read(store, stand_in).await? {
             let verdict = self.check(&successor, server).await?;
             // The entry is about to run in place of a stranded successor, which its own failure would prevent.
             if matches!(verdict, Verdict::Wait { delay: Duration::ZERO, .. }) {
