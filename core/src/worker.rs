@@ -15,10 +15,12 @@
 pub(crate) mod builder;
 mod config;
 pub(crate) mod deployment;
+mod exit;
 pub(crate) mod follow;
 pub(crate) mod input;
 mod intake;
 mod lifecycle;
+mod next_step;
 mod operator_agent;
 mod processing;
 pub mod pull;

@@ -178,6 +178,11 @@ impl Message {
         self.id_problem().and(self.dedup_key()).and_then(|key| StandInId::parse(key.id().as_str()))
     }
 
+    /// Returns whether the search for its ID has ended, with or without one.
+    pub(crate) const fn is_identified(&self) -> bool {
+        self.identified.is_some()
+    }
+
     /// Identifies the message if that needs no asynchronous lookup. Returns whether it is identified now.
     pub(crate) fn try_identify(&mut self, flow: &Flow, delivery: &Delivery) -> bool {
         if self.awaits_real_id() {

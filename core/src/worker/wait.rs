@@ -15,12 +15,11 @@ use self::offload::OFFLOAD_AFTER;
 use super::Shared;
 use super::intake::budget::{BlockCause, Hold};
 use super::intake::in_flight::InFlight;
-use super::stored::handover::hold_key;
 use super::stored::queue_source::wait_in_store;
 use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::clock::jittered;
-use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::{Message, Order};
 use crate::health::IssueText;
 use crate::logs::repeats::log_repeated;
@@ -34,6 +33,15 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 const OUTAGE_MAX_DELAY: Duration = Duration::from_secs(10);
 /// After this many runs in a row that did not count as attempts, a delivery is reported in the health.
 const UNCOUNTED_LIMIT: u32 = 3;
+
+/// Why a delivery must wait.
+#[derive(Debug)]
+pub(super) enum Wait {
+    /// It is processed again after this time.
+    Later { why: Later, retry_after: Duration },
+    /// It is processed again after a backoff, unless the cause is fatal or a cancellation.
+    Unsettled(Unsettled),
+}
 
 /// The waiting history of one delivery. Each [`Hold`] marks one cause that blocks it, and stays in place while the
 /// delivery is retried.
@@ -66,31 +74,23 @@ pub(super) fn key_release_token(shared: &Shared, message: &Message) -> Option<Ca
     shared.flow.client.store.released(message.dedup_key()?)
 }
 
-/// Settles `item`, or waits as `disposition` requires. Returns the item if it must be processed again. It may
-/// be offloaded by then.
-pub(super) async fn settle_or_wait(
+/// Waits as `reason` requires, or leaves that to the store or the broker. Returns `item` if it must be processed again. It
+/// may be offloaded by then.
+pub(super) async fn wait(
     shared: &Shared,
     mut item: InFlight,
-    disposition: Disposition,
+    reason: Wait,
     key_released: Option<CancellationToken>,
     order: Order,
 ) -> Option<InFlight> {
-    let disposition = match disposition {
-        Disposition::Settle(settled) if shared.needs_placeholder(&settled) => {
-            Box::pin(hold_key(shared, &mut item, settled)).await
-        }
-        other => other,
-    };
     let flow = &shared.flow;
     let mut wait_state = item.wait_state.take().unwrap_or_default();
     let was_claimed = std::mem::take(&mut item.was_claimed);
-    let is_duplicate = matches!(disposition, Disposition::Later { why: Later::InProgress, .. });
-    let (cause, why, delay) = match disposition {
-        Disposition::Settle(settled) => {
-            item.settle(&settled);
-            return None;
-        }
-        Disposition::Unsettled(unsettled) => {
+    // A partition's previous owner may store the message meanwhile.
+    item.handover.is_stored = None;
+    let is_duplicate = matches!(reason, Wait::Later { why: Later::InProgress, .. });
+    let (cause, why, delay) = match reason {
+        Wait::Unsettled(unsettled) => {
             item.record_unsettled(&unsettled);
             let pause = wait_state.record_unsettled(shared, &item, unsettled, was_claimed)?;
             let cause = match wait_state.dead_letter {
@@ -99,14 +99,14 @@ pub(super) async fn settle_or_wait(
             };
             (cause, Later::NotYet, pause)
         }
-        Disposition::Later { why: Later::InProgress, retry_after } if key_released.is_some() => {
+        Wait::Later { why: Later::InProgress, retry_after } if key_released.is_some() => {
             (Cause::LocalDuplicate, Later::InProgress, retry_after)
         }
-        Disposition::Later { why: why @ (Later::NotYet | Later::Failed), retry_after } => {
+        Wait::Later { why: why @ (Later::NotYet | Later::Failed), retry_after } => {
             let delay = flow.batches.outage.align(retry_after, flow.clock.monotonic());
             (item.cause_of_wait(why, delay, wait_state.duplicate_wait), why, delay)
         }
-        Disposition::Later { why, retry_after } => {
+        Wait::Later { why, retry_after } => {
             (item.cause_of_wait(why, retry_after, wait_state.duplicate_wait), why, retry_after)
         }
     };

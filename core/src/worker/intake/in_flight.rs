@@ -11,7 +11,7 @@ use crate::cancellation::Stop;
 use crate::claim::Stage;
 use crate::flow;
 use crate::flow::claim::Claimed;
-use crate::flow::disposition::{Later, Settled, Unsettled};
+use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::execution::batch::BatchMember;
 use crate::flow::execution::batch::routes::Sharing;
 use crate::flow::ordering::{HeldKey, Lanes};
@@ -19,7 +19,6 @@ use crate::flow::{LoadedMessage, Message};
 use crate::message::delivery::Position;
 use crate::store::queue::MAX_RUN;
 use crate::store::queued_entry::EntryKind;
-use crate::unwind::caught_at;
 use crate::worker::input::erased::{AnyAck, ErasedIncoming};
 use crate::worker::input::source::{Assignment, ClaimWatch};
 use crate::worker::processing::key_gate::KeyTicket;
@@ -271,31 +270,6 @@ impl InFlight {
     /// Returns the signal that stops a handler which is about to start.
     pub(in crate::worker) fn stop(&self) -> Stop<'_> {
         if self.is_closing() { self.closing() } else { self.cancellation() }
-    }
-
-    /// Settles the delivery with its broker, unless the assignment was lost. The outcome must be durable.
-    pub(in crate::worker) fn settle(self, settled: &Settled) {
-        let result = FinalResult::from_settled(settled);
-        if self.shared.needs_placeholder(settled) && self.awaits_sync() {
-            return self.settle_after_sync(result, Some(settled));
-        }
-        self.settle_with(result, |ack| ack.settle(settled));
-    }
-
-    /// Like [`settle`](Self::settle), for a message that now waits in the store.
-    pub(in crate::worker) fn settle_stored(self, result: FinalResult) {
-        if self.awaits_sync() {
-            return self.settle_after_sync(result, None);
-        }
-        self.settle_with(result, AnyAck::settle_stored);
-    }
-
-    fn settle_with(mut self, result: FinalResult, settle: impl FnOnce(Box<dyn AnyAck>)) {
-        self.wait_state = None;
-        let Some(ack) = self.ack.take_if(|_| !self.assignment.lost.is_cancelled()) else { return };
-        // A lost ack only causes a redelivery, which gets the stored outcome.
-        let _ = caught_at(self.position(), || settle(ack));
-        self.shared.record_settled(result, self.received_at);
     }
 
     /// Requeues the delivery at its broker, to be redelivered after about `delay`. Returns whether the broker

@@ -32,10 +32,10 @@ use self::routes::ByRoute;
 use self::singles::Singles;
 use super::ordering::LaneId;
 use super::unordered::Unordered;
-use crate::flow::disposition::Disposition;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::lifecycle::tasks::Spawner;
+use crate::worker::wait::Wait;
 use crate::worker::wait::offload::OFFER_INTERVAL;
 
 /// From this many waiting messages on, a key is faster in its own lane, which need not wait for each outcome.
@@ -58,7 +58,7 @@ enum Event {
 pub(in crate::worker) enum Resume {
     AtGate,
     /// In its key's own lane, where it first waits if there is a reason.
-    InLane(Option<Disposition>),
+    InLane(Option<Wait>),
 }
 
 /// A *ticket* is the right to run an ordering key, and blocks the later messages of that key until it is dropped. It

@@ -40,20 +40,21 @@ use super::pipeline::{PendingOutcome, Pipeline};
 use super::task_queues::TaskQueues;
 use crate::flow::Order;
 use crate::flow::claim::Claimed;
-use crate::flow::disposition::{Disposition, Later};
+use crate::flow::disposition::Later;
 use crate::flow::execution::batch;
+use crate::flow::ordering::HeldKey;
 use crate::mode::Mode;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::wait::offload::OFFLOAD_AFTER;
-use crate::worker::wait::{key_release_token, settle_or_wait};
+use crate::worker::wait::{Wait, key_release_token, wait};
 
 /// A key that the [key gate](super::key_gate) has given a lane of its own.
 pub(in crate::worker) struct GatedKey {
     /// Returns the key to the gate when the lane ends.
     pub(in crate::worker) ticket: KeyTicket,
     /// Why the key's first message must wait before its first turn.
-    pub(in crate::worker) first_wait: Option<Box<Disposition>>,
+    pub(in crate::worker) first_wait: Option<Box<Wait>>,
 }
 
 /// Processes a lane until it is empty. The lane of a `gated` key ends as soon as the key can run together with others
@@ -69,16 +70,16 @@ pub(in crate::worker) async fn process(
         None => (None, None),
     };
     let is_gated = ticket.is_some();
+    let role = if is_gated { Role::Gated } else { Role::Plain };
     let arrived = queues.arrived(&id);
     // The gate counts its keys itself.
     let _counted = if id.is_from_broker() && !is_gated { Some(count_broker_lane(&shared)) } else { None };
-    let mut lane = Lane::new(&shared, &queues, &id);
-    lane.was_split_before_outage = is_gated && shared.batch.is_some() && !shared.flow.batches.outage.is_on();
+    let mut lane = Lane::new(&shared, &queues, &id, role);
     let mut last_turn_len = 0;
-    let has_batches_of_one = id.is_record_key() && shared.batches_have_distinct_keys();
     loop {
         lane.fill();
         let len = lane.deliveries.len();
+        let has_batches_of_one = lane.has_batches_of_one();
         let mut wait_reason = first_wait.take().map(|reason| *reason);
         if let Some(head) = lane.deliveries.front_mut() {
             last_turn_len = len;
@@ -118,7 +119,7 @@ pub(in crate::worker) async fn process(
         }
         if wait_reason.is_some() || lane.pipeline.has_failed_write() {
             let why = match &wait_reason {
-                Some(Disposition::Later { why, .. }) if is_gated => Some(*why),
+                Some(Wait::Later { why, .. }) if is_gated => Some(*why),
                 _ => None,
             };
             lane.awaits_other_claim = why == Some(Later::InProgress);
@@ -138,9 +139,21 @@ fn count_broker_lane(shared: &Shared) -> impl Send + '_ {
     })
 }
 
+/// Whose messages a lane has, and when it ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Role {
+    /// A partition, a queue, a key without a gate, or a run of stored messages. It ends when it is empty.
+    Plain,
+    /// A key of the gate. It ends when the key can run together with others again.
+    Gated,
+    /// One batch from several keys of the gate. It ends after [one turn](mixed).
+    Mixed,
+}
+
 /// The state of one lane. Its *head* is the first of its `deliveries`.
 struct Lane<'a> {
     shared: &'a Shared,
+    role: Role,
     /// The deliveries that were taken from the lane's queue and are not finished, in order.
     deliveries: VecDeque<InFlight>,
     backlog: Backlog<'a>,
@@ -156,8 +169,6 @@ struct Lane<'a> {
     /// The mode in which the outcomes in the pipeline were claimed.
     mode: Mode,
     streak: FailureStreak,
-    /// For how long a [mixed] lane may call the handler.
-    split_after: Option<Duration>,
     /// Whether its remaining keys must continue in their own lanes.
     must_split: bool,
     /// Whether it belongs to a key of the gate, and its head has waited for a claim that is held elsewhere.
@@ -178,13 +189,14 @@ impl Drop for Lane<'_> {
 }
 
 impl<'a> Lane<'a> {
-    fn new(shared: &'a Shared, queues: &'a TaskQueues<LaneId, InFlight>, id: &'a LaneId) -> Self {
+    fn new(shared: &'a Shared, queues: &'a TaskQueues<LaneId, InFlight>, id: &'a LaneId, role: Role) -> Self {
         let depth = shared.uniform_batch_len().unwrap_or(shared.flow.policy.pipeline());
         Self {
             shared,
+            role,
             deliveries: VecDeque::new(),
             backlog: Backlog { queues, id, clock: &*shared.flow.clock, can_offload: false },
-            is_slow: shared.slow_lanes.contains(id),
+            is_slow: role != Role::Mixed && shared.slow_lanes.contains(id),
             claims: Vec::new().into_iter(),
             runs_singly: shared.batch.is_none(),
             depth,
@@ -192,10 +204,11 @@ impl<'a> Lane<'a> {
             pipeline: Pipeline::new(shared, Order::Strict),
             mode: shared.flow.mode.get(),
             streak: FailureStreak::default(),
-            split_after: None,
             must_split: false,
             awaits_other_claim: false,
-            was_split_before_outage: false,
+            was_split_before_outage: role == Role::Gated
+                && shared.batch.is_some()
+                && !shared.flow.batches.outage.is_on(),
             deferred: Vec::new(),
         }
     }
@@ -203,6 +216,12 @@ impl<'a> Lane<'a> {
     /// Returns whether a batch handler or a shared transaction takes the messages of the current turn.
     fn in_batches(&self) -> bool {
         !self.runs_singly && self.shared.batch(self.mode).is_some()
+    }
+
+    /// Returns whether each batch has one message, because all of the lane's messages hold the same key.
+    fn has_batches_of_one(&self) -> bool {
+        let holds_key = |head: &InFlight| !head.message.is_queued() && head.held_key() != HeldKey::None;
+        self.shared.batches_have_distinct_keys() && self.deliveries.front().is_some_and(holds_key)
     }
 
     /// Returns the size of a batch, or 0 if the handler takes none.
@@ -238,18 +257,18 @@ impl<'a> Lane<'a> {
 
     /// Finishes the pipeline, and puts back the deliveries whose outcomes were not stored, so that they are processed
     /// again in order. Returns why the first of them must wait.
-    async fn put_back_unstored(&mut self) -> Option<Disposition> {
+    async fn put_back_unstored(&mut self) -> Option<Wait> {
         self.pipeline.drain_to(0).await;
         let mut wait_reason = None;
         for (item, reason) in self.pipeline.take_failed().await.into_iter().rev() {
             self.deliveries.push_front(item);
-            wait_reason = Some(Disposition::Unsettled(reason));
+            wait_reason = Some(Wait::Unsettled(reason));
         }
         wait_reason
     }
 
     /// Waits until the head can be retried, which blocks the lane.
-    async fn wait(&mut self, wait_reason: Option<Disposition>) {
+    async fn wait(&mut self, wait_reason: Option<Wait>) {
         let write_failure = self.put_back_unstored().await;
         let Some(wait_reason) = write_failure.or(wait_reason) else { return };
         let Some(head) = self.deliveries.pop_front() else { return };
@@ -259,7 +278,7 @@ impl<'a> Lane<'a> {
             self.backlog.offload_after(delay, self.deliveries.make_contiguous(), InFlight::offload);
         let head = tokio::select! {
             biased;
-            head = settle_or_wait(self.shared, head, wait_reason, key_released, Order::Strict) => head,
+            head = wait(self.shared, head, wait_reason, key_released, Order::Strict) => head,
             never = offloading => match never {},
         };
         if let Some(head) = head {
@@ -268,9 +287,9 @@ impl<'a> Lane<'a> {
     }
 
     /// Returns how long the deliveries behind a waiting `head` stay in memory.
-    fn delay_before_offload(&self, head: &InFlight, wait_reason: &Disposition) -> Duration {
+    fn delay_before_offload(&self, head: &InFlight, wait_reason: &Wait) -> Duration {
         match *wait_reason {
-            Disposition::Later { why: Later::NotYet | Later::Failed, retry_after }
+            Wait::Later { why: Later::NotYet | Later::Failed, retry_after }
                 if retry_after >= OFFLOAD_AFTER =>
             {
                 Duration::ZERO

@@ -6,12 +6,13 @@ use crate::claim::Refusal;
 use crate::flow::disposition::Unsettled;
 use crate::flow::write::background::{self, Finished};
 use crate::flow::write::writer::{WaitLimit, Writer, WriterEntry};
-use crate::flow::{self, Completion, Lease, Order, Write};
+use crate::flow::{Completion, Lease, Order, Write};
 use crate::health::IssueText;
 use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
 use crate::store::queue::QueueChanges;
 use crate::worker::Shared;
+use crate::worker::exit::Settlement;
 use crate::worker::intake::budget::{BlockCause, Hold};
 use crate::worker::intake::in_flight::InFlight;
 
@@ -113,12 +114,14 @@ impl<'a> Pipeline<'a> {
         let on_decided = |pending: PendingOutcome, result| match result {
             Ok(_) => {
                 freeing.get_or_insert_with(|| self.shared.budget.freeing());
-                let settled = pending.completion.finish(&self.shared.flow);
-                pending.item.into_iter().for_each(|item| item.settle(&settled));
+                let settlement = Settlement::written(&self.shared.flow, pending.completion);
+                if let Some(item) = pending.item {
+                    item.settle(settlement);
+                }
                 for (duplicate, outcome) in pending.duplicates {
                     let Some((message, outcome)) = duplicate.loaded().zip(outcome.get()) else { continue };
-                    let settled = flow::count_duplicate(&self.shared.flow, message, outcome.clone());
-                    duplicate.settle(&settled);
+                    let settlement = Settlement::duplicate(&self.shared.flow, message, outcome.clone());
+                    duplicate.settle(settlement);
                 }
             }
             Err(unsettled) => self.failed.push((pending, unsettled)),

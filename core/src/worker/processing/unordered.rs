@@ -27,10 +27,11 @@ use crate::flow::claim::{self, Claimed, NoLease, Starting, Subject};
 use crate::flow::disposition::{Disposition, Later};
 use crate::flow::{self, Completion, Handled, IsolationPermit, Order};
 use crate::worker::Shared;
+use crate::worker::exit::Exit;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::lifecycle::tasks::Spawner;
-use crate::worker::stored::handover::{hand_over, release_claims_of_stored};
-use crate::worker::wait::{key_release_token, settle_or_wait};
+use crate::worker::stored::handover::release_claims_of_stored;
+use crate::worker::wait::{Wait, key_release_token, wait};
 
 /// The maximum numbers of claims and of outcomes in one call to the store.
 pub(in crate::worker) const MAX_CLAIM_BATCH: usize = 256;
@@ -91,25 +92,22 @@ impl Unordered {
         self.enqueue(items);
     }
 
-    /// Spawns a task that identifies `item` and queues it for a slot. With a `wait_reason`, it first moves into the store
-    /// if it can. Otherwise a message from the key gate returns to the gate, and any other waits in this task.
-    fn wait_and_enqueue(self: &Arc<Self>, mut item: InFlight, mut wait_reason: Option<Disposition>) {
+    /// Spawns a task that identifies `item` and queues it for a slot. With an `exit`, it first takes that. If it must then
+    /// wait, a message from the key gate returns to the gate, and any other waits in this task.
+    fn wait_and_enqueue(self: &Arc<Self>, mut item: InFlight, mut exit: Option<Exit>) {
         let this = Arc::clone(self);
         let mut key_released = key_release_token(&self.shared, &item.message);
         self.tasks.spawn(async move {
             loop {
-                if let Some(wait_reason) = wait_reason {
-                    let wait_reason = match hand_over(&this.shared, &mut item, wait_reason, Order::Any).await
-                    {
-                        Ok(result) => return item.settle_stored(result),
-                        Err(wait_reason) => wait_reason,
+                if let Some(exit) = exit {
+                    let reason = match exit.finish(&mut item, Order::Any).await {
+                        Ok(settlement) => return item.settle(settlement),
+                        Err(reason) => reason,
                     };
                     if item.ticket.is_some() {
-                        return item.return_to_gate(Resume::InLane(Some(wait_reason)));
+                        return item.return_to_gate(Resume::InLane(Some(reason)));
                     }
-                    let Some(again) =
-                        settle_or_wait(&this.shared, item, wait_reason, key_released.take(), Order::Any)
-                            .await
+                    let Some(again) = wait(&this.shared, item, reason, key_released.take(), Order::Any).await
                     else {
                         return;
                     };
@@ -120,7 +118,7 @@ impl Unordered {
                 }
                 match item.identify().await {
                     Ok(()) => return this.enqueue([item]),
-                    Err(unsettled) => wait_reason = Some(Disposition::Unsettled(unsettled)),
+                    Err(unsettled) => exit = Some(Exit::Wait(Wait::Unsettled(unsettled))),
                 }
             }
         });
@@ -260,12 +258,10 @@ impl Unordered {
                 }
                 self.tasks.spawn(Arc::clone(self).run_writer());
             }
-            Handled::Decided(Disposition::Settle(settled))
-                if item.ticket.is_none() || !self.shared.needs_placeholder(&settled) =>
-            {
-                item.settle(&settled)
-            }
-            Handled::Decided(wait_reason) => self.wait_and_enqueue(item, Some(wait_reason)),
+            Handled::Decided(disposition) => match Exit::new(&item, disposition) {
+                Exit::Settle(settlement) => item.settle(settlement),
+                exit => self.wait_and_enqueue(item, Some(exit)),
+            },
             Handled::HeldBack if item.ticket.is_some() => item.return_to_gate(Resume::InLane(None)),
             Handled::HeldBack => self.enqueue([item]),
         }
@@ -286,7 +282,7 @@ impl Unordered {
             self.outcomes.take(&(), MAX_WRITE_BATCH - pipeline.len(), |pending| pipeline.push(pending));
             pipeline.step().await;
             for (item, reason) in pipeline.take_failed().await {
-                self.wait_and_enqueue(item, Some(Disposition::Unsettled(reason)));
+                self.wait_and_enqueue(item, Some(Exit::Wait(Wait::Unsettled(reason))));
             }
             tokio::task::coop::consume_budget().await;
         }

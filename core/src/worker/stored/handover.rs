@@ -28,6 +28,7 @@ mod lookup;
 mod stored;
 mod unsynced;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use self::awaited_claims::AwaitedClaims;
@@ -43,7 +44,7 @@ pub(in crate::worker) use self::stored::release_claims_of_stored;
 use self::unsynced::Unsynced;
 pub(in crate::worker) use self::unsynced::settle_after_syncs;
 use crate::error::{StoreError, StoreErrorKind};
-use crate::flow::disposition::{Disposition, Later};
+use crate::flow::disposition::Later;
 use crate::flow::ordering::{HeldKey, OrderingKey};
 use crate::flow::outcome::retries::resolve::{AtBroker, Storing};
 use crate::flow::{Flow, Order};
@@ -56,6 +57,7 @@ use crate::store::system_tables::is_consumer_queue;
 use crate::worker::intake::budget::Hold;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::reports::summary::FinalResult;
+use crate::worker::wait::Wait;
 use crate::worker::wait::location::{self, WaitLocation};
 use crate::worker::{Lanes, Shared};
 
@@ -84,15 +86,34 @@ pub(in crate::worker) struct Handovers {
 #[derive(Default)]
 pub(in crate::worker) struct HandoverState {
     /// Whether the store has an entry for the message. `None` if that is unknown.
-    is_stored: Option<bool>,
+    pub(in crate::worker) is_stored: Option<bool>,
     /// Set once the message was found unfinished and without an entry, so that its later claims need not ask again.
     was_only_in_broker: bool,
     /// Set for a follower that the store did not take, until a claim has found out why.
-    needs_claim: bool,
+    pub(in crate::worker) was_refused: bool,
     /// The order hash that a [`lookup`] for this delivery has found not to be blocked.
     free_order: Option<u64>,
     history: Option<Box<History>>,
     issue: Option<Hold>,
+}
+
+/// Shows that the store has the entry of a message, so that its delivery may be settled.
+pub(in crate::worker) struct Stored(FinalResult);
+
+impl Stored {
+    const KNOWN: Self = Self(FinalResult::Duplicate);
+
+    const fn from_response(response: HandoverResponse) -> Option<Self> {
+        match response {
+            HandoverResponse::Stored => Some(Self(FinalResult::NotYet)),
+            HandoverResponse::Known => Some(Self::KNOWN),
+            _ => None,
+        }
+    }
+
+    pub(in crate::worker) const fn result(self) -> FinalResult {
+        self.0
+    }
 }
 
 /// Why a message must wait in place.
@@ -255,23 +276,22 @@ pub(in crate::worker) async fn maintain(shared: &Shared) {
     }
 }
 
-/// Stores `item` if `wait_reason` says that it waits for its next attempt. Returns the result with which to settle
-/// it, or else how it must wait. In a lane, all earlier outcomes must be durable.
+/// Stores `item` if it waits for its next attempt, which is due after `retry_after`. Otherwise it returns how it must wait.
 pub(in crate::worker) async fn hand_over(
-    shared: &Shared,
     item: &mut InFlight,
-    wait_reason: Disposition,
+    why: Later,
+    retry_after: Duration,
     order: Order,
-) -> Result<FinalResult, Disposition> {
+) -> Result<Stored, Wait> {
+    let shared = &*Arc::clone(&item.shared);
+    let wait_reason = Wait::Later { why, retry_after };
     let was_found = item.handover.is_stored.take() == Some(true);
     let handovers = shared.handovers_for(item).filter(|_| item.message.dedup_key().is_some());
-    let (Some(handovers), &Disposition::Later { why, retry_after }) = (handovers, &wait_reason) else {
-        return Err(wait_reason);
-    };
+    let Some(handovers) = handovers else { return Err(wait_reason) };
     if was_found || (why == Later::InProgress && stored::is_running_from_store(handovers, item).await) {
         item.held_key().hash().into_iter().for_each(|key| handovers.held.hold(key));
         // The entry may come from a handover that was never confirmed. Only `Known` says that it is durable.
-        let Ok(request) = handovers.request_within(item, None) else { return Ok(FinalResult::Duplicate) };
+        let Ok(request) = handovers.request_within(item, None) else { return Ok(Stored::KNOWN) };
         return store(shared, handovers, item, request, (why, RETRY_AFTER)).await;
     }
     if why == Later::InProgress
@@ -303,16 +323,15 @@ async fn store(
     item: &mut InFlight,
     request: Handover,
     (why, retry_after): (Later, Duration),
-) -> Result<FinalResult, Disposition> {
+) -> Result<Stored, Wait> {
     let holds_key = item.held_key().hash().is_some();
     let stop = item.cancellation();
-    match handovers.send(&shared.flow, vec![request], holds_key, stop).await.as_deref() {
-        Ok([HandoverResponse::Stored]) => Ok(FinalResult::NotYet),
-        Ok([HandoverResponse::Known]) => Ok(FinalResult::Duplicate),
-        // The next claim finds out what has happened to the message.
-        Ok(_) => Err(Disposition::Later { why: Later::InProgress, retry_after: RETRY_AFTER }),
-        Err(error) => Err(item.wait_in_place(Obstacle::Store(error.clone()), why, retry_after)),
-    }
+    let responses = handovers.send(&shared.flow, vec![request], holds_key, stop).await;
+    let responses =
+        responses.map_err(|error| item.wait_in_place(Obstacle::Store(error), why, retry_after))?;
+    // Without an entry, the next claim finds out what has happened to the message.
+    let stored = responses.into_iter().find_map(Stored::from_response);
+    stored.ok_or(Wait::Later { why: Later::InProgress, retry_after: RETRY_AFTER })
 }
 
 impl InFlight {

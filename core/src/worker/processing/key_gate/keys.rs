@@ -10,13 +10,14 @@ use slab::Slab;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::{Event, KeyTicket, ReadyKeys, Resume};
-use crate::flow::disposition::{Disposition, Later};
+use crate::flow::disposition::Later;
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::lifecycle::tasks::Spawner;
 use crate::worker::processing::lane;
 use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
+use crate::worker::wait::Wait;
 use crate::worker::wait::offload::{OFFLOAD_AFTER, offload_delay};
 
 pub(super) struct Keys {
@@ -36,7 +37,7 @@ pub(super) struct Key {
     state: State,
     /// Set if a returned message needs the key's own lane.
     needs_lane: bool,
-    wait_reason: Option<Box<Disposition>>,
+    wait_reason: Option<Box<Wait>>,
 }
 
 impl Key {
@@ -110,8 +111,7 @@ impl Keys {
         key.waiting.push_front(item);
         if let Resume::InLane(wait_reason) = resume {
             // A snooze also holds the duplicates in front of its message.
-            let is_delay =
-                |reason: &mut Box<_>| matches!(**reason, Disposition::Later { why: Later::NotYet, .. });
+            let is_delay = |reason: &mut Box<_>| matches!(**reason, Wait::Later { why: Later::NotYet, .. });
             (key.needs_lane, key.wait_reason) =
                 (true, wait_reason.map(Box::new).or(key.wait_reason.take_if(is_delay)));
         }
@@ -201,7 +201,7 @@ impl Keys {
             // A key with a whole batch waiting would take the capacity of the others.
             let slow_after = if key.waiting.len() >= batch_size { OFFLOAD_AFTER } else { delay };
             if matches!(key.state, State::Running { since, .. } if since + slow_after <= now) {
-                // A message that has just returned needs its content to begin its wait, or to hold its key.
+                // A message that has just returned needs its content to begin its wait.
                 let behind = key.waiting.iter_mut().skip(key.needs_lane.into());
                 behind.rev().all(|item| item.can_offload() && item.offload());
             }

@@ -38,7 +38,7 @@ use super::keys::{Key, Keys};
 use super::{MIN_LANE_BACKLOG, ReadyKeys};
 use crate::flow::admission::control::Admission;
 use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
+use crate::worker::next_step::Step;
 use crate::worker::processing::fair_semaphore::{FairPermit, PartitionShare, Queue};
 use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::unordered::{MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
@@ -131,7 +131,7 @@ impl Singles {
             && flow.control.as_ref().is_none_or(|control| control.allowance(now).is_ok_and(admits_more))
     }
 
-    /// Starts a key for each of `slots`. Those that are not admitted now wait in their lanes.
+    /// Starts a key for each of `slots`. Those that are not admitted, or may no longer be claimed, go to their lanes.
     fn start_with(&mut self, slots: OwnedSemaphorePermit, keys: &mut Keys, now: Duration) {
         let count = slots.num_permits();
         let mut admitted = unconstrained(Admission::acquire(&keys.shared.flow)).now_or_never();
@@ -139,7 +139,7 @@ impl Singles {
         let mut items = Vec::with_capacity(max);
         let mut shares = Vec::with_capacity(max);
         for (key, share) in self.granted.drain(..count) {
-            if items.len() < max && !keys.head(key).is_some_and(InFlight::is_key_held) {
+            if items.len() < max && keys.head(key).is_some_and(|head| head.next_step() == Step::Claim) {
                 keys.take(key, 1, now, &mut items);
                 shares.push(share);
             } else {
@@ -162,9 +162,7 @@ impl ReadyKeys for Singles {
         let needs_lane = backlog.count() == MIN_LANE_BACKLOG
             || keys.shared.slow_lanes.contains(id)
             || !head.is_cheap_to_identify()
-            || head.awaits_held_keys()
-            || head.is_key_held()
-            || head.must_leave_broker();
+            || head.first_step() != Step::Claim;
         if needs_lane {
             return false;
         }

@@ -8,16 +8,17 @@
 
 use futures_util::future::join_all;
 
-use super::Lane;
 use super::run::Blocked;
+use super::{Lane, Role};
 use crate::flow::claim::NoLease;
-use crate::flow::disposition::{Disposition, Later};
+use crate::flow::disposition::Later;
 use crate::flow::execution::batch;
 use crate::flow::ordering::HeldKey;
 use crate::flow::{self, Handled, Lease, Order};
+use crate::worker::exit::Exit;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::stored::handover::{MAX_CALL_LEN, hand_over, hand_over_batch};
-use crate::worker::wait::settle_or_wait;
+use crate::worker::stored::handover::{MAX_CALL_LEN, hand_over_batch};
+use crate::worker::wait::{Wait, wait};
 
 /// How often a message that waits in place joins a batch again. After that, its batch may have a key that always fails.
 const MAX_REJOINS: u8 = 8;
@@ -25,7 +26,9 @@ const MAX_REJOINS: u8 = 8;
 const WAITS_PER_OWN_TRY: u32 = 16;
 
 /// A message whose claim has ended, and why it must wait, if that is known.
-pub(super) type Waiting = (InFlight, Option<Disposition>);
+pub(super) type Waiting = (InFlight, Option<Wait>);
+/// A message whose claim has ended, and its way out, unless the claim was only released.
+type Decided = (InFlight, Option<Exit>);
 
 impl Lane<'_> {
     /// Returns how many messages from the head on can begin their waits together, and moves the duplicates and skipped
@@ -34,7 +37,7 @@ impl Lane<'_> {
     pub(super) fn gather_deferred(&mut self) -> usize {
         // After `unavailable`, keys that wait in place are tried separately, unless all seem to be failing.
         let waits_in_place = || {
-            self.split_after.is_some()
+            self.role == Role::Mixed
                 && (self.claims.as_slice().first().is_some_and(batch::is_snoozed)
                     || self.shared.flow.batches.outage.is_on())
         };
@@ -72,18 +75,16 @@ impl Lane<'_> {
         let head = self.deliveries.front()?;
         let is_queued = head.message.is_queued();
         let hands_over = head.may_move_into_store();
-        let mut waiting = self.end_claims(count, hands_over).await;
+        let decided = self.end_claims(count, hands_over).await;
+        let waiting = self.take_exits(decided, hands_over).await;
         if is_queued {
             self.deferred = waiting;
             return Some(Blocked::TurnEnds);
         }
-        if hands_over {
-            waiting = self.move_into_store(waiting).await;
-        }
         if waiting.is_empty() {
             return None;
         }
-        if self.split_after.is_some() {
+        if self.role == Role::Mixed {
             self.deferred = waiting;
             return Some(Blocked::TurnEnds);
         }
@@ -129,7 +130,7 @@ impl Lane<'_> {
     }
 
     /// Puts messages back in front of the lane's deliveries, and returns why the first must wait.
-    fn put_back(&mut self, mut waiting: Vec<Waiting>) -> Option<Disposition> {
+    fn put_back(&mut self, mut waiting: Vec<Waiting>) -> Option<Wait> {
         let wait_reason = waiting.first_mut()?.1.take();
         waiting.into_iter().rev().for_each(|(item, _)| self.deliveries.push_front(item));
         wait_reason
@@ -137,7 +138,7 @@ impl Lane<'_> {
 
     /// Stores the delay of the first message of each key. The others are only released, unless each is to be handed
     /// over with its own delay.
-    async fn end_claims(&mut self, count: usize, hands_over: bool) -> Vec<Waiting> {
+    async fn end_claims(&mut self, count: usize, hands_over: bool) -> Vec<Decided> {
         let flow = &self.shared.flow;
         let handler = &*self.shared.handler;
         let items: Vec<_> = self.deliveries.drain(..count.min(self.deliveries.len())).collect();
@@ -156,31 +157,44 @@ impl Lane<'_> {
             let signals = item.signals();
             calls.push(async move {
                 match flow::handle(flow, handler, message?, claimed?, signals, &mut ()).await {
-                    Handled::Decided(reason) => Some(reason),
+                    Handled::Decided(disposition) => Some(disposition),
                     Handled::Succeeded(_) | Handled::HeldBack => None,
                 }
             });
         }
-        let (reasons, ()) = tokio::join!(join_all(calls), Lease::release_all(unused));
-        items.into_iter().zip(reasons).collect()
+        let (dispositions, ()) = tokio::join!(join_all(calls), Lease::release_all(unused));
+        let decide = |(item, disposition): (InFlight, Option<_>)| {
+            let exit = disposition.map(|disposition| Exit::new(&item, disposition));
+            (item, exit)
+        };
+        items.into_iter().zip(dispositions).map(decide).collect()
     }
 
-    /// Hands over messages from a broker, and returns those that must stay in the lane.
-    async fn move_into_store(&mut self, mut waiting: Vec<Waiting>) -> Vec<Waiting> {
-        let mut results = hand_over_batch(self.shared, &mut waiting).await.into_iter();
-        let mut left = Vec::new();
-        for (mut item, mut reason) in waiting {
-            let mut result = results.next().flatten();
-            // A single handover finds out why a message was not stored.
-            if let Some(wait_reason) = reason.take_if(|_| result.is_none() && left.is_empty()) {
-                match hand_over(self.shared, &mut item, wait_reason, Order::Strict).await {
-                    Ok(stored) => result = Some(stored),
-                    Err(wait_reason) => reason = Some(wait_reason),
-                }
+    /// Settles the messages that are finished or can move into the store, and returns those that must stay in the lane.
+    async fn take_exits(&mut self, mut decided: Vec<Decided>, hands_over: bool) -> Vec<Waiting> {
+        let stored = if hands_over { hand_over_batch(self.shared, &mut decided).await } else { Vec::new() };
+        let mut stored = stored.into_iter();
+        let mut left: Vec<Waiting> = Vec::new();
+        for (mut item, exit) in decided {
+            if let Some(stored) = stored.next().flatten() {
+                item.settle(stored.into());
+                continue;
             }
-            match result {
-                Some(result) => item.settle_stored(result),
-                None => left.push((item, reason)),
+            let may_finish = match &exit {
+                // A single handover finds out why a message was not stored.
+                Some(Exit::HandOver { .. }) => hands_over && left.is_empty(),
+                Some(Exit::HoldKey(_)) => {
+                    !left.iter().any(|(earlier, _)| earlier.held_key().is_same(item.held_key()))
+                }
+                _ => true,
+            };
+            let finished = match exit {
+                Some(exit) if may_finish => exit.finish(&mut item, Order::Strict).await.map_err(Some),
+                exit => Err(exit.and_then(Exit::into_wait)),
+            };
+            match finished {
+                Ok(settlement) => item.settle(settlement),
+                Err(reason) => left.push((item, reason)),
             }
         }
         left
@@ -188,13 +202,13 @@ impl Lane<'_> {
 
     /// Returns the deferred entries to the store, which hands back the rest of their runs. It can take long if the
     /// store fails, so the lane must have freed its slot. Returns why the head must wait, if it must.
-    pub(super) async fn return_to_store(&mut self) -> Option<Disposition> {
+    pub(super) async fn return_to_store(&mut self) -> Option<Wait> {
         let shared = self.shared;
         let waiting = std::mem::take(&mut self.deferred);
         let calls = waiting.into_iter().map(|(item, reason)| async move {
             match reason {
-                Some(reason @ Disposition::Later { why: Later::NotYet, .. }) => {
-                    Some((settle_or_wait(shared, item, reason, None, Order::Strict).await?, None))
+                Some(reason @ Wait::Later { why: Later::NotYet, .. }) => {
+                    Some((wait(shared, item, reason, None, Order::Strict).await?, None))
                 }
                 reason => Some((item, reason)),
             }

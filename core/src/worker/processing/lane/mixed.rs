@@ -6,18 +6,18 @@
 
 use std::time::Duration;
 
-use super::Lane;
 use super::turn::Interrupted;
-use crate::flow::disposition::Disposition;
+use super::{Lane, Role};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::key_gate::Resume;
 use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
+use crate::worker::wait::Wait;
 
 /// After this time, a mixed lane neither retries a failed batch nor begins another shared transaction. Its keys
 /// continue concurrently instead.
-const SPLIT_AFTER: Duration = Duration::from_secs(1);
+pub(super) const SPLIT_AFTER: Duration = Duration::from_secs(1);
 
 pub(in crate::worker) async fn process(
     shared: &Shared,
@@ -25,17 +25,16 @@ pub(in crate::worker) async fn process(
     partition: &LaneId,
     items: Vec<InFlight>,
 ) {
-    let mut lane = Lane::new(shared, queues, partition);
+    let mut lane = Lane::new(shared, queues, partition, Role::Mixed);
     lane.backlog.can_offload = items.first().is_some_and(InFlight::can_offload);
-    (lane.deliveries, lane.split_after) = (items.into(), Some(SPLIT_AFTER));
-    lane.is_slow = false;
+    lane.deliveries = items.into();
     let wait_reason = match lane.take_turn().await {
         Err(Interrupted::HeadWaits(reason)) => Some(reason),
         _ => None,
     };
     let mut wait_reason = lane.put_back_unstored().await.or(wait_reason);
     // In another batch, the other messages would meet the same fault immediately, without a backoff.
-    lane.must_split |= matches!(wait_reason, Some(Disposition::Unsettled(_)));
+    lane.must_split |= matches!(wait_reason, Some(Wait::Unsettled(_)));
     lane.must_split |= !lane.deferred.is_empty();
     let mut left = std::mem::take(&mut lane.deferred);
     left.extend(lane.deliveries.drain(..).map(|item| (item, wait_reason.take())));

@@ -6,24 +6,26 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use super::Lane;
 use super::caller::LaneCaller;
 use super::failure_streak::FailureStreak;
+use super::mixed::SPLIT_AFTER;
 use super::next_move::{Facts, HeadClaim, Move, next_move};
+use super::{Lane, Role};
 use crate::flow::claim::{Claimed, NoLease};
-use crate::flow::disposition::Disposition;
 use crate::flow::execution::batch;
 use crate::flow::{self, BatchSlot, Handled, Order};
 use crate::store::queued_entry::EntryKind;
 use crate::worker::Shared;
+use crate::worker::exit::{Exit, Settlement};
 use crate::worker::intake::in_flight::InFlight;
+use crate::worker::next_step::Step;
 use crate::worker::processing::pipeline::PendingOutcome;
-use crate::worker::stored::handover::{hand_over, hold_key};
+use crate::worker::wait::Wait;
 use crate::worker::wait::offload::offload_delay;
 
 /// Why the head of a lane is not finished.
 pub(super) enum Blocked {
-    Waiting(Disposition),
+    Waiting(Wait),
     /// It needs a new admission or a new claim.
     TurnEnds,
 }
@@ -35,12 +37,12 @@ impl Lane<'_> {
         &mut self,
         has_pending_outcomes: bool,
         mut batch_slot: Option<BatchSlot>,
-    ) -> Option<Disposition> {
+    ) -> Option<Wait> {
         let in_batches = self.in_batches();
         let began = self.shared.flow.clock.monotonic();
         let mut any_ran = has_pending_outcomes;
         let mut handled_count = 0;
-        let mut split_at = self.split_after.map(|limit| began + limit);
+        let mut split_at = (self.role == Role::Mixed).then(|| began + SPLIT_AFTER);
         // A batch handler may always be slow, whereas the handlers in a shared transaction should be quick.
         let mut may_split = split_at.is_some() && !self.shared.has_batch_handler();
         loop {
@@ -51,7 +53,7 @@ impl Lane<'_> {
             let head = self.deliveries.front();
             let facts = Facts {
                 claim: HeadClaim::new(claimed, in_batches),
-                must_release: head.is_some_and(|head| head.is_offloaded() || must_follow(head, claimed)),
+                must_release: head.is_some_and(|head| must_release(head, claimed)),
                 has_handled_any: handled_count > 0,
                 any_ran,
                 pending: self.pipeline.len(),
@@ -129,7 +131,7 @@ impl Lane<'_> {
     ) -> bool {
         let Shared { flow, handler, .. } = self.shared;
         let members = self.deliveries.iter_mut().zip(self.claims.as_mut_slice());
-        let members = members.take_while(|(item, claimed)| !must_follow(item, claimed));
+        let members = members.take_while(|(item, claimed)| !must_release(item, claimed));
         let members = members.map_while(|(item, claimed)| item.batch_member(claimed)).collect();
         let run = Box::pin(batch::run(flow, &**handler, members, Order::Strict, split_at, batch_slot));
         let offloading = self.backlog.offload_after(offload_delay(self.shared), &mut [], InFlight::offload);
@@ -190,45 +192,38 @@ impl Lane<'_> {
             Handled::Succeeded(mut completion) => {
                 *streak = FailureStreak::default();
                 let mut item = deliveries.pop_front();
-                if let Some(settled) = completion.finish_early() {
-                    item.take()?.settle(&settled);
+                if let Some(settlement) = Settlement::observed(&mut completion) {
+                    item.take()?.settle(settlement);
                 }
                 pipeline.push(PendingOutcome::new(completion, item));
             }
-            Handled::Decided(Disposition::Settle(mut settled)) => {
-                // Ending the turn for this would discard the results that a batch has left for the other keys.
-                if shared.needs_placeholder(&settled) {
-                    if !pipeline.drain_to(0).await {
-                        return Some(Blocked::Waiting(Disposition::Settle(settled)));
-                    }
-                    settled = match Box::pin(hold_key(shared, head, settled)).await {
-                        Disposition::Settle(settled) => settled,
-                        wait_reason => return Some(Blocked::Waiting(wait_reason)),
-                    };
+            // The turn goes on if the head leaves. Ending it would discard the results that a batch has left for other
+            // keys, and a run of failures would claim each message many times.
+            Handled::Decided(disposition) => {
+                let exit = Exit::new(head, disposition);
+                if exit.may_store() && !pipeline.drain_to(0).await {
+                    return Some(Blocked::TurnEnds);
                 }
-                streak.record_settled(&settled);
-                deliveries.pop_front()?.settle(&settled);
-            }
-            // The later claims are kept, so that a run of failures does not claim each message many times.
-            Handled::Decided(wait_reason @ Disposition::Later { .. })
-                if shared.handovers_for(head).is_some() =>
-            {
-                if !pipeline.drain_to(0).await {
-                    return Some(Blocked::Waiting(wait_reason));
-                }
-                match Box::pin(hand_over(shared, head, wait_reason, Order::Strict)).await {
-                    Ok(result) => deliveries.pop_front()?.settle_stored(result),
+                let settlement = match exit.finish(head, Order::Strict).await {
+                    Ok(settlement) => settlement,
                     Err(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
+                };
+                if let Some(settled) = settlement.outcome() {
+                    streak.record_settled(settled);
                 }
+                deliveries.pop_front()?.settle(settlement);
             }
-            Handled::Decided(wait_reason) => return Some(Blocked::Waiting(wait_reason)),
             Handled::HeldBack => return Some(Blocked::TurnEnds),
         }
         None
     }
 }
 
-/// Returns whether `item` must give up its claim, because its key is held.
-fn must_follow(item: &InFlight, claimed: &Claimed) -> bool {
-    item.is_follower() && batch::awaits_run(claimed)
+/// Returns whether `item` must give up its claim, because it was offloaded or its key has become held since.
+fn must_release(item: &InFlight, claimed: &Claimed) -> bool {
+    match item.next_step() {
+        Step::Load => true,
+        Step::Follow => batch::awaits_run(claimed),
+        _ => false,
+    }
 }

@@ -6,17 +6,18 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{OptionFuture, join, join_all};
 
-use super::Lane;
+use super::{Lane, Role};
 use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::flow::admission::control::Admission;
 use crate::flow::claim::{self, Starting, Subject};
-use crate::flow::disposition::{Disposition, Unsettled};
+use crate::flow::disposition::Unsettled;
 use crate::flow::execution::batch;
 use crate::flow::execution::batch::routes::Sharing;
 use crate::flow::{BatchSlot, IsolationPermit, Lease, Order, SHORT_TIMEOUT};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
+use crate::worker::next_step::Step;
 use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::pipeline::PendingOutcome;
 use crate::worker::processing::run_capacity::RunCapacity;
@@ -24,6 +25,7 @@ use crate::worker::processing::slow_lanes::SLOW_HANDLER;
 use crate::worker::stored::handover::{
     find_free_keys, hand_over_followers, mark_free_keys, orders_to_look_up, release_claims_of_stored,
 };
+use crate::worker::wait::Wait;
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 
 use self::Interrupted::{Flushed, HeadChanged, HeadWaits, Rejoins, WriteFailed};
@@ -36,7 +38,7 @@ pub(super) enum Interrupted {
     Flushed,
     /// An earlier outcome was not stored, so its message becomes the head again.
     WriteFailed,
-    HeadWaits(Disposition),
+    HeadWaits(Wait),
     /// The lane's key goes back to the gate, to run in a batch with other keys.
     Rejoins,
 }
@@ -75,7 +77,7 @@ impl Lane<'_> {
     async fn load(&mut self) -> Stage {
         let clock = &*self.shared.flow.clock;
         let has_rejoined =
-            self.split_after.is_some() && self.deliveries.front().is_some_and(InFlight::is_excused);
+            self.role == Role::Mixed && self.deliveries.front().is_some_and(InFlight::is_excused);
         let needs_full_batch = has_rejoined || self.shared.flow.batches.window.is_shrunk();
         // A head that is retried will probably block the lane again.
         let is_retry = self.deliveries.front().ok_or(HeadChanged)?.is_retry();
@@ -100,7 +102,7 @@ impl Lane<'_> {
             self.pipeline.write_during(timeout(clock, OFFLOAD_AFTER, rest)).await;
         }
         self.try_load(count);
-        if self.split_after.is_some() {
+        if self.role == Role::Mixed {
             self.move_loaded_to_front();
         }
         Ok(())
@@ -126,7 +128,7 @@ impl Lane<'_> {
         let other_lookups = timeout(&*flow.clock, SHORT_TIMEOUT, join_all(lookups));
         tokio::select! {
             biased;
-            (head, _) = join(head_lookup, other_lookups) => head.map_err(|reason| HeadWaits(Disposition::Unsettled(reason))),
+            (head, _) = join(head_lookup, other_lookups) => head.map_err(|reason| HeadWaits(Wait::Unsettled(reason))),
             () = self.pipeline.write_until_failure() => Err(WriteFailed),
         }
     }
@@ -148,7 +150,7 @@ impl Lane<'_> {
     fn follow_route(&mut self) -> Stage {
         self.runs_singly = self.deliveries.front().ok_or(HeadChanged)?.runs_singly();
         // The gate could not read this route. In a mixed lane, the head would delay the other keys.
-        if self.runs_singly && self.split_after.is_some() { Err(HeadChanged) } else { Ok(()) }
+        if self.runs_singly && self.role == Role::Mixed { Err(HeadChanged) } else { Ok(()) }
     }
 
     /// Waits until the head may start in the current mode.
@@ -235,11 +237,10 @@ impl Lane<'_> {
 
     /// Ends the turn unless the lookup has found the keys of the first `count` messages to be free.
     fn check_keys(&mut self, count: usize, free_keys: Result<HashSet<u64>, StoreError>) -> Stage {
-        let free_keys =
-            free_keys.map_err(|error| HeadWaits(Disposition::Unsettled(Unsettled::Store(error))))?;
+        let free_keys = free_keys.map_err(|error| HeadWaits(Wait::Unsettled(Unsettled::Store(error))))?;
         mark_free_keys(&mut self.deliveries, &free_keys);
-        let may_follow = |item: &InFlight| item.awaits_lookup() || item.awaits_handover();
-        if self.deliveries.iter().take(count).any(may_follow) { Err(HeadChanged) } else { Ok(()) }
+        let keeps_claim = |item: &InFlight| matches!(item.next_step(), Step::Claim | Step::ClaimAfterRefusal);
+        if self.deliveries.iter().take(count).all(keeps_claim) { Ok(()) } else { Err(HeadChanged) }
     }
 
     /// Returns how many messages in a row, from the head on, the next claim may include.
@@ -250,12 +251,7 @@ impl Lane<'_> {
             false => 1,
         };
         let ends_turn = if self.runs_singly { Sharing::Joins } else { Sharing::Single };
-        let is_ready = |item: &&InFlight| {
-            let needs_lookup_first = item.awaits_lookup() && !item.looks_up_during_claim();
-            let needs_identifying = item.loaded().is_none() || item.message.awaits_real_id();
-            !needs_identifying && !item.awaits_handover() && !needs_lookup_first
-        };
-        let ready = self.deliveries.iter().take(self.loaded_count(max)).take_while(is_ready);
+        let ready = self.deliveries.iter().take(max).take_while(|item| item.next_step().allows_claim());
         let ready = ready.take_while(|item| item.sharing() != ends_turn);
         if !self.shared.batches_have_distinct_keys() {
             return ready.count();
@@ -325,17 +321,18 @@ impl Lane<'_> {
         if self.shared.handover.is_none() {
             return false;
         }
-        let needs_keys_first = |head: &InFlight| head.awaits_held_keys() && !head.looks_up_during_claim();
-        if self.deliveries.front().is_some_and(needs_keys_first) {
+        let first_step = self.deliveries.front().map(InFlight::first_step);
+        if matches!(first_step, Some(Step::LoadHeldKeys | Step::LookUpKey)) {
             return true;
         }
-        self.deliveries.iter().any(InFlight::awaits_handover) && !self.shared.flow.pause.is_paused()
+        self.deliveries.iter().any(|item| item.next_step().is_handover())
+            && !self.shared.flow.pause.is_paused()
     }
 
     fn is_head_ready(&self) -> bool {
-        self.deliveries.front().is_some_and(|head| {
-            !head.is_offloaded() && head.message.dedup_key().is_some() && !head.awaits_handover()
-        })
+        self.deliveries
+            .front()
+            .is_some_and(|head| head.message.dedup_key().is_some() && head.next_step().allows_claim())
     }
 
     /// Returns the number of granted claims whose messages have not been handled yet.
@@ -348,7 +345,7 @@ impl Lane<'_> {
         let calls = if self.in_batches() { run_count.min(1) } else { run_count };
         let took = self.shared.flow.clock.monotonic().saturating_sub(began);
         if let Some(average) = took.checked_div(u32::try_from(calls).unwrap_or(u32::MAX))
-            && self.split_after.is_none()
+            && self.role != Role::Mixed
             && self.is_slow != (average >= SLOW_HANDLER)
         {
             self.is_slow = !self.is_slow;

@@ -1,17 +1,17 @@
 //! Moves the messages of a delayed batch into the store in one call, so that they are due together.
 
-use crate::flow::disposition::{Disposition, Later};
-use crate::store::queue::HandoverResponse;
+use super::Stored;
+use crate::flow::disposition::Later;
 use crate::worker::Shared;
+use crate::worker::exit::Exit;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::reports::summary::FinalResult;
 
 /// Stores the first of the `waiting` messages, up to one that needs a [handover](super::hand_over) of its own. Returns
-/// the result with which to settle each of them, or `None` for one that the store did not take.
+/// `None` for each one that the store did not take.
 pub(in crate::worker) async fn hand_over_batch(
     shared: &Shared,
-    waiting: &mut [(InFlight, Option<Disposition>)],
-) -> Vec<Option<FinalResult>> {
+    waiting: &mut [(InFlight, Option<Exit>)],
+) -> Vec<Option<Stored>> {
     let Some(handovers) = waiting.first().and_then(|(first, _)| shared.handovers_for(first)) else {
         return Vec::new();
     };
@@ -19,8 +19,8 @@ pub(in crate::worker) async fn hand_over_batch(
     let mut requests = Vec::new();
     let mut bytes = 0;
     let mut holds_keys = None;
-    for (item, reason) in waiting.iter_mut().take(max_len) {
-        let Some(Disposition::Later { why: Later::NotYet, retry_after }) = *reason else { break };
+    for (item, exit) in waiting.iter_mut().take(max_len) {
+        let Some(Exit::HandOver { why: Later::NotYet, retry_after }) = *exit else { break };
         let holds_key = item.held_key().hash().is_some();
         if *holds_keys.get_or_insert(holds_key) != holds_key
             || bytes >= max_bytes.min(handovers.calls.max_bytes())
@@ -39,14 +39,10 @@ pub(in crate::worker) async fn hand_over_batch(
     let responses = handovers.send(&shared.flow, requests.clone(), holds_keys, first.cancellation()).await;
     let results = responses.unwrap_or_default().into_iter().zip(requests).zip(&*waiting);
     let record = |((response, request), (item, _)): ((_, super::Handover), &(InFlight, _))| {
-        let result = match response {
-            HandoverResponse::Stored => FinalResult::NotYet,
-            HandoverResponse::Known => FinalResult::Duplicate,
-            _ => return None,
-        };
+        let stored = Stored::from_response(response)?;
         let order = request.request.entry.order;
         shared.flow.schedule.record_wait(order, &item.message, &request.history, request.delay);
-        Some(result)
+        Some(stored)
     };
     results.map(record).collect()
 }

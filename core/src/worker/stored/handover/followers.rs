@@ -6,48 +6,44 @@ use std::collections::{HashSet, VecDeque};
 
 use super::calls::MAX_CALL_LEN;
 use super::lookup::look_up;
-use super::{Handovers, Obstacle, RETRY_AFTER_FULL};
-use crate::flow::disposition::{Disposition, Later, Unsettled};
+use super::{Handovers, Obstacle, RETRY_AFTER_FULL, Stored};
+use crate::flow::disposition::{Later, Unsettled};
 use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
 use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
-use crate::worker::reports::summary::FinalResult;
+use crate::worker::next_step::{KeyState, Step};
+use crate::worker::wait::Wait;
 
 impl InFlight {
-    /// Returns whether an earlier message of its key may be waiting in the store, so that it must not start.
-    pub(in crate::worker) fn is_follower(&self) -> bool {
-        self.is_key_held() && self.message.dedup_key().is_some()
+    /// Returns what is known about its key, if the held keys of its assignment are loaded.
+    pub(in crate::worker) fn key_state(&self) -> KeyState {
+        let handovers = self.shared.handovers_for(self).filter(|handovers| !handovers.held.is_empty());
+        if handovers.is_some_and(|handovers| handovers.is_held(self.message.order())) {
+            KeyState::Held
+        } else if self.order_to_look_up().is_some() {
+            KeyState::NotLookedUp
+        } else {
+            KeyState::Free
+        }
     }
 
-    /// Like [`is_follower`](Self::is_follower), for a message that may not be identified yet.
-    pub(in crate::worker) fn is_key_held(&self) -> bool {
-        let handovers = self.shared.handovers_for(self).filter(|handovers| !handovers.held.is_empty());
-        handovers.is_some_and(|handovers| handovers.is_held(self.message.order()))
+    /// Returns whether an earlier message of its key may be waiting in the store.
+    pub(super) fn is_follower(&self) -> bool {
+        self.key_state() == KeyState::Held && self.message.dedup_key().is_some()
     }
 
     /// Returns whether it is ordered and near its delivery limit, so that it moves into the store before it runs.
     pub(in crate::worker) fn must_leave_broker(&self) -> bool {
-        let handovers = self.shared.handovers_for(self).filter(|_| self.is_near_limit());
-        handovers.is_some_and(|handovers| handovers.stores_on_arrival(self.message.order()))
-            && self.can_hand_over()
+        let stores_it = |handovers: &Handovers| handovers.stores_on_arrival(self.message.order());
+        self.is_near_limit() && self.shared.handovers_for(self).is_some_and(stores_it) && self.can_hand_over()
     }
 
-    fn needs_storing(&self) -> bool {
-        (self.is_key_held() || self.must_leave_broker()) && self.message.dedup_key().is_some()
-    }
-
-    /// Returns whether it must be offered to the store instead of being claimed.
-    pub(in crate::worker) fn awaits_handover(&self) -> bool {
-        !self.handover.needs_claim && self.loaded().is_some() && self.needs_storing()
-    }
-
-    /// Returns whether the held keys of its assignment have yet to be loaded, or its own key to be looked up.
-    pub(in crate::worker) fn awaits_held_keys(&self) -> bool {
+    /// Returns whether the held keys of its assignment have yet to be loaded.
+    pub(in crate::worker) fn lacks_held_keys(&self) -> bool {
         self.shared.held_keys_for(self).is_some_and(|handovers| {
-            if handovers.looks_up_keys {
-                return self.awaits_lookup();
-            }
-            handovers.holds_keys && !handovers.held.are_loaded(&self.assignment, self.position())
+            handovers.holds_keys
+                && !handovers.looks_up_keys
+                && !handovers.held.are_loaded(&self.assignment, self.position())
         })
     }
 }
@@ -57,25 +53,25 @@ impl InFlight {
 pub(in crate::worker) async fn hand_over_followers(
     shared: &Shared,
     deliveries: &mut VecDeque<InFlight>,
-) -> Option<Disposition> {
+) -> Option<Wait> {
     let flow = &*shared.flow;
     let head = deliveries.front_mut()?;
     let handovers = shared.held_keys_for(head)?;
-    if head.awaits_lookup() {
-        if let Err(error) = look_up(shared, deliveries).await {
-            return Some(Disposition::Unsettled(Unsettled::Store(error)));
+    let learnt = match head.first_step() {
+        Step::LookUpKey | Step::ClaimAndLookUp => look_up(shared, deliveries).await,
+        Step::LoadHeldKeys => {
+            let closing = head.closing();
+            let load = handovers.held.load(flow, &head.assignment, head.content.position());
+            tokio::select! {
+                biased;
+                () = closing.requested() => return None,
+                loaded = load => loaded,
+            }
         }
-    } else if !handovers.looks_up_keys && head.awaits_held_keys() {
-        let closing = head.closing();
-        let load = handovers.held.load(flow, &head.assignment, head.position());
-        let loaded = tokio::select! {
-            biased;
-            () = closing.requested() => return None,
-            loaded = load => loaded,
-        };
-        if let Err(error) = loaded {
-            return Some(Disposition::Unsettled(Unsettled::Store(error)));
-        }
+        _ => Ok(()),
+    };
+    if let Err(error) = learnt {
+        return Some(Wait::Unsettled(Unsettled::Store(error)));
     }
     // A paused worker leaves followers in the broker.
     if flow.pause.is_paused() {
@@ -87,10 +83,7 @@ pub(in crate::worker) async fn hand_over_followers(
             let stop = deliveries.front()?.cancellation();
             match handovers.send(flow, requests, true, stop).await {
                 Ok(responses) if responses.is_empty() => {
-                    return Some(Disposition::Later {
-                        why: Later::InProgress,
-                        retry_after: RETRY_AFTER_FULL,
-                    });
+                    return Some(Wait::Later { why: Later::InProgress, retry_after: RETRY_AFTER_FULL });
                 }
                 Ok(responses) => {
                     apply(deliveries, &indexes, &responses);
@@ -101,9 +94,9 @@ pub(in crate::worker) async fn hand_over_followers(
         }
         Err(obstacle) => obstacle,
     };
-    let head = deliveries.front_mut().filter(|head| head.awaits_handover())?;
+    let head = deliveries.front_mut().filter(|head| head.next_step().is_handover())?;
     if !head.is_follower() {
-        head.handover.needs_claim = true;
+        head.handover.was_refused = true;
         return None;
     }
     Some(head.wait_in_place(obstacle, Later::NotYet, RETRY_AFTER_FULL))
@@ -132,7 +125,10 @@ fn collect(
             continue;
         }
         let order = item.held_key().hash();
-        if staying.contains(&order) || !item.needs_storing() {
+        let step = item.next_step();
+        // The later messages of its key need not wait for the claim of one that was refused.
+        let is_offered = step.is_handover() || step == Step::ClaimAfterRefusal;
+        if staying.contains(&order) || !is_offered {
             staying.insert(order);
             continue;
         }
@@ -163,14 +159,13 @@ fn collect(
 fn apply(deliveries: &mut VecDeque<InFlight>, indexes: &[usize], responses: &[HandoverResponse]) {
     let mut responses = indexes.iter().zip(responses).peekable();
     for (index, mut item) in std::mem::take(deliveries).into_iter().enumerate() {
-        match responses.next_if(|(at, _)| **at == index).map(|(_, response)| response) {
-            Some(HandoverResponse::Stored) => item.settle_stored(FinalResult::NotYet),
-            Some(HandoverResponse::Known) => item.settle_stored(FinalResult::Duplicate),
-            response => {
-                item.handover.needs_claim |=
-                    matches!(response, Some(HandoverResponse::Finished | HandoverResponse::Busy));
-                deliveries.push_back(item);
-            }
+        let response = responses.next_if(|(at, _)| **at == index).map(|(_, response)| *response);
+        if let Some(stored) = response.and_then(Stored::from_response) {
+            item.settle(stored.into());
+            continue;
         }
+        item.handover.was_refused |=
+            matches!(response, Some(HandoverResponse::Finished | HandoverResponse::Busy));
+        deliveries.push_back(item);
     }
 }

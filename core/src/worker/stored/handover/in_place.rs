@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use super::{Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
-use crate::flow::disposition::{Disposition, Later, Unsettled};
+use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::outcome::retries::resolve::AtBroker;
 use crate::health::IssueText;
 use crate::operator::queues::shell_word;
 use crate::worker::intake::budget::BlockCause;
 use crate::worker::intake::in_flight::InFlight;
+use crate::worker::wait::Wait;
 
 /// How long a message may wait in place before that is a health issue.
 const REPORT_AFTER: Duration = Duration::from_secs(30);
@@ -40,11 +41,11 @@ impl Obstacle {
 
 impl InFlight {
     /// Reports `obstacle`, and returns a wait that ends after `due_in`, or when the handover is worth another try.
-    pub(super) fn wait_in_place(&mut self, obstacle: Obstacle, why: Later, due_in: Duration) -> Disposition {
+    pub(super) fn wait_in_place(&mut self, obstacle: Obstacle, why: Later, due_in: Duration) -> Wait {
         let position = self.position();
         let (retry_after, reason) = match obstacle {
             Obstacle::Store(error) if error.is_fatal() => {
-                return Disposition::Unsettled(Unsettled::Store(error));
+                return Wait::Unsettled(Unsettled::Store(error));
             }
             Obstacle::Store(error) => (
                 due_in.min(RETRY_AFTER),
@@ -62,7 +63,7 @@ impl InFlight {
         };
         self.handover.issue =
             reason.map(|reason| self.shared.budget.hold(BlockCause::Handover).with_reason(reason));
-        Disposition::Later { why, retry_after }
+        Wait::Later { why, retry_after }
     }
 
     /// Reports the retry of a lane's head if the store has no queue, so that no handover has done that.

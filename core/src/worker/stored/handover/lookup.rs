@@ -22,17 +22,8 @@ use crate::worker::Shared;
 use crate::worker::intake::in_flight::InFlight;
 
 impl InFlight {
-    /// Returns whether the store must be asked about its key before it starts.
-    pub(in crate::worker) fn awaits_lookup(&self) -> bool {
-        self.order_to_look_up().is_some()
-    }
-
-    /// Returns whether it awaits a lookup that its claim need not wait for.
-    pub(in crate::worker) fn looks_up_during_claim(&self) -> bool {
-        !self.shared.flow.recovers() && self.awaits_lookup()
-    }
-
-    fn order_to_look_up(&self) -> Option<u64> {
+    /// Returns the hash of its key, if the store must be asked about that before it starts.
+    pub(super) fn order_to_look_up(&self) -> Option<u64> {
         let handovers = self.shared.handovers_for(self).filter(|handovers| handovers.looks_up_keys)?;
         let order = self.held_key().hash()?;
         (self.handover.free_order != Some(order) && !handovers.held.contains(order)).then_some(order)

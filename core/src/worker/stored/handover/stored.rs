@@ -64,7 +64,7 @@ async fn record_unless_stored(shared: &Shared, item: &mut InFlight) {
 async fn release(shared: &Shared, items: &mut [InFlight], claims: &mut [Claimed]) {
     let mut candidates = Vec::new();
     for (item, claimed) in items.iter_mut().zip(claims) {
-        item.handover.needs_claim = false;
+        item.handover.was_refused = false;
         let Ok(lease) = claimed else { continue };
         if lease.claim().fence == lease.claim().generation {
             item.handover.is_stored = Some(false);

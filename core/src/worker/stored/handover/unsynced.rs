@@ -218,15 +218,8 @@ impl InFlight {
     }
 
     /// Frees all that it holds in the worker, and settles it after [`SYNC_TIME`].
-    pub(in crate::worker) fn settle_after_sync(mut self, result: FinalResult, dead_letter: Option<&Settled>) {
+    pub(in crate::worker) fn settle_after_sync(mut self, result: FinalResult, dead_letter: Option<Settled>) {
         let Some(Handovers { unsynced, .. }) = &self.shared.handover else { return };
-        let dead_letter = match dead_letter {
-            Some(Settled::DeadLettered { reason, ran }) => {
-                Some(Settled::DeadLettered { reason: reason.clone(), ran: *ran })
-            }
-            Some(Settled::FailedBefore(failed)) => Some(Settled::FailedBefore(failed.clone())),
-            _ => None,
-        };
         let mut state = unsynced.lock();
         let Some(ack) = self.ack.take_if(|_| !state.has_ended) else { return };
         state.acks.push_back(DelayedAck {
