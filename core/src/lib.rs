@@ -245,6 +245,7 @@ pub mod __private {
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::offline::rewrite_store;
     pub use crate::store::memory::snapshot::{skip_numbers, snapshot};
+    pub use crate::worker::backups::{BackupId, Backups};
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};
     pub use crate::worker::builder::{Overrides, build_worker, log_settings, orders_by_field, orders_by_key};
@@ -252,10 +253,9 @@ pub mod __private {
     pub use crate::worker::deployment::volume::{check_volume, volatile_directory};
     pub use crate::worker::deployment::{Deployment, gaps::Gap, start_check::check_webhook};
     pub use crate::worker::follow::{EndSampler, Followed, Following, ReaderSamples, SourceEnd};
-    pub use crate::worker::input::backups::{BackupId, Backups};
     pub use crate::worker::reader_lease::{Reader, ReaderLease};
-    pub use crate::worker::reports::summary::DuplicateCounter;
     pub use crate::worker::rewind::{CheckProgress, CommitRecord, GroupOffset, Rewind, TrackedPartition};
+    pub use crate::worker::state::counters::DuplicateCounter;
     pub use crate::{__private_log_early as log_early, __private_log_repeated as log_repeated};
 
     pub mod address {

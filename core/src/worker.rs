@@ -3,21 +3,23 @@
 //! An adapter provides a [`Source`] of deliveries. The worker settles each [`Ack`] only after the outcome of its
 //! delivery is durable.
 
-// The stages of a delivery (ARCHITECTURE.md has a diagram):
-// 1. `input` yields it, from an adapter. With a format, it is first turned into events.
+// The stages of a delivery (ARCHITECTURE.md has a diagram, and the layers of these modules):
+// 1. An adapter's `source` yields it. With a format, `input` first turns it into events.
 // 2. `intake` receives it, within the worker's limits, and wraps it as an `InFlight`.
-// 3. `processing` passes it to the flow in its order, stores its outcome and settles it.
-// 4. If it can't finish yet, `wait` delays it, and stage 3 is repeated. With durable retries, `stored` moves it
-//    into the store instead, and later returns it to stage 2. Jobs come from there too.
+// 3. `processing` passes it to the flow in its order, once its `next_step` is a claim.
+// 4. `exit` settles it. If it can't finish yet, a `handover` moves it into the store, from which `stored` later returns
+//    it to stage 2, as it does jobs. Otherwise `wait` delays it, and stage 3 is repeated.
 //
 // `builder` and `lifecycle` start and stop the worker, and `deployment` checks that it may start. `reports` has its
 // health, and `operator_agent` is its side of the operator tools.
+pub(crate) mod backups;
 pub(crate) mod builder;
 mod config;
 pub(crate) mod deployment;
 mod exit;
 pub(crate) mod follow;
-pub(crate) mod input;
+mod handover;
+mod input;
 mod intake;
 mod lifecycle;
 mod next_step;
@@ -28,47 +30,50 @@ pub(crate) mod quota;
 pub(crate) mod reader_lease;
 pub(crate) mod reports;
 pub(crate) mod rewind;
+mod source;
+pub(crate) mod state;
 pub(crate) mod stored;
+mod tasks;
 mod wait;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, Once, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
+use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 
 use self::deployment::start_check::{self, StartCheck};
 use self::input::decode;
-use self::input::erased::{AnySource, ErasedIncoming};
 use self::lifecycle::cutover;
+use self::operator_agent::OperatorAgent;
 use self::reports::housekeeping;
-use self::stored::{handover, queue_source};
+use self::source::erased::{AnySource, ErasedIncoming};
+use self::state::blocked_partitions::BlockedPartitions;
+use self::state::budget::Budget;
+use self::state::counters::{Counters, DuplicateCounter};
+use self::state::fair_semaphore::FairSemaphore;
+use self::state::handovers::Handovers;
+use self::state::slow_lanes::SlowLanes;
+use self::state::{BatchLimits, Shared};
+use self::stored::queue_source;
+use self::tasks::Tasks;
 use crate::cancellation::Signal;
 use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
+use crate::flow::Flow;
 use crate::flow::disposition::Unsettled;
-use crate::flow::{BatchSlot, Flow, Window};
 use crate::handler::Run;
-use crate::health::{HealthGauges, IssueKind};
+use crate::health::IssueKind;
 use crate::idempotent::Idempotent;
-use crate::mode::Mode;
 use crate::operator::stopped::report_stopped;
 use crate::outbox::{Bound, FillLevel};
-use crate::policy::Policy;
 use crate::process_state::TrackedStore;
 use crate::store::DedupStore;
-use intake::budget::Budget;
-use lifecycle::tasks::Tasks;
-use operator_agent::OperatorAgent;
-use processing::fair_semaphore::FairSemaphore;
-use processing::slow_lanes::SlowLanes;
-use reports::blocked_partitions::BlockedPartitions;
-use reports::summary::{Counters, DuplicateCounter};
-use tokio::sync::mpsc::{Receiver, Sender};
 
 pub use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
 pub use crate::flow::execution::rebuild::Rebuild;
@@ -77,10 +82,10 @@ pub use crate::flow::outcome::retries::DurableRetries;
 pub use crate::health::{Health, HealthCell};
 pub use builder::{Adapter, Chosen, WorkerBuilder};
 pub use config::{Limits, WorkerConfig};
-pub use input::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
 pub use lifecycle::member::Member;
-pub(crate) use reports::summary::FinalResult;
-pub use reports::summary::Summary;
+pub use source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
+pub(crate) use state::counters::FinalResult;
+pub use state::counters::Summary;
 
 /// Why a worker stopped without being asked to.
 #[derive(Debug, thiserror::Error)]
@@ -145,112 +150,6 @@ impl fmt::Debug for Worker {
     }
 }
 
-/// The state that all tasks of a worker share.
-struct Shared {
-    flow: Arc<Flow>,
-    handler: Arc<dyn Run>,
-    budget: Arc<Budget>,
-    /// Limits the concurrency. Each running handler holds one permit of this semaphore, called a slot.
-    slots: Arc<Semaphore>,
-    /// The same slots, for which partitions take turns.
-    fair_slots: FairSemaphore,
-    slow_lanes: SlowLanes,
-    /// The number of lanes, and of keys at the gate, that have messages from the broker.
-    broker_lanes: AtomicUsize,
-    /// Whether each of those, and each run of stored messages, has a handler of its own.
-    has_enough_handlers: Arc<AtomicBool>,
-    /// `None` if the user has chosen an order, or if the handler takes batches, which need partition lanes.
-    blocked_partitions: Option<BlockedPartitions>,
-    /// Whether messages with the same key have an order, which a redrive must keep.
-    has_order: bool,
-    /// `None` for jobs, without a queue, and for a broker's messages that have neither durable retries nor an
-    /// order.
-    handover: Option<handover::Handovers>,
-    /// `None` if the handler takes one message at a time.
-    batch: Option<BatchLimits>,
-    /// Limits the warning about batches that can't fill.
-    small_batch_warning: Once,
-    start_check: StartCheck,
-    partitions: rewind::Partitions,
-    /// The total number of slots.
-    handlers: usize,
-    counters: Arc<Counters>,
-    health: HealthCell,
-    stalled_after: Duration,
-    /// Raised when no more handlers may start.
-    closing: Signal,
-    /// Raised when running handlers must be cancelled.
-    cancelled: Signal,
-    fatal: Mutex<Option<Unsettled>>,
-    hazard: OnceLock<String>,
-}
-
-/// The limits of the batches for a batch handler or a shared transaction.
-#[derive(Clone, Copy)]
-struct BatchLimits {
-    max_len: usize,
-    /// How long a partial batch waits for more messages.
-    linger: Duration,
-    /// Whether a batch has only one message of each key, because the handler could complete it after an earlier one
-    /// has failed.
-    has_distinct_keys: bool,
-    /// Whether the route of each message decides if it joins a batch.
-    is_routed: bool,
-}
-
-impl Shared {
-    /// Returns the limits of a batch in `mode`. Batches are formed only under `Enforce`.
-    fn batch(&self, mode: Mode) -> Option<BatchLimits> {
-        self.batch.filter(|_| mode.is_enforced())
-    }
-
-    /// Returns the size of a batch if every message can join one. If a route can't share a transaction, any message may
-    /// need a handler slot of its own.
-    fn uniform_batch_len(&self) -> Option<usize> {
-        let batch = self.batch?;
-        (!batch.is_routed || self.handler.begins_immediately()).then_some(batch.max_len)
-    }
-
-    fn batches_have_distinct_keys(&self) -> bool {
-        self.batch.is_some_and(|batch| batch.has_distinct_keys)
-    }
-
-    /// Returns whether the handler takes batches itself, and does not merely share transactions.
-    fn has_batch_handler(&self) -> bool {
-        self.handler.batch(&Policy::default()).is_some()
-    }
-
-    /// Waits for a slot in the window of a batch handler, if there is one. This is cancel safe.
-    async fn acquire_batch_slot(&self) -> Option<BatchSlot> {
-        if self.batch(self.flow.mode.get()).is_none() || !self.has_batch_handler() {
-            return None;
-        }
-        Some(Box::pin(Window::enter(&self.flow, self.handlers)).await)
-    }
-
-    /// Stops the worker with a fatal error.
-    fn fail(&self, unsettled: Unsettled) {
-        self.health.report_fatal((&unsettled).into());
-        self.fatal.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| {
-            tracing::error!(problem = %unsettled, "the worker stops");
-            unsettled
-        });
-        self.closing.raise();
-        self.cancelled.raise();
-    }
-
-    /// Shuts the worker down gracefully. It stays live, because a restart would not help.
-    fn stop_before_harm(&self, kind: IssueKind, reason: String) {
-        self.hazard.get_or_init(|| {
-            let scope = &self.flow.identifier.scope;
-            tracing::error!(issue = kind.name(), %scope, "the consumer stops: {}", crate::logs::escape::escaped(&reason));
-            self.health.issue(kind).fail_readiness(reason.as_str());
-            reason
-        });
-        self.closing.raise();
-    }
-}
-
 impl Worker {
     /// Creates a worker. Call [`run`](Self::run) to start it.
     ///
@@ -309,7 +208,7 @@ impl Worker {
             slow_lanes: SlowLanes::new(limits.handlers, fair),
             broker_lanes: AtomicUsize::new(0),
             has_enough_handlers: Arc::default(),
-            handover: handover::Handovers::new(&flow, config.lanes),
+            handover: Handovers::new(&flow, config.lanes),
             handlers: limits.handlers,
             counters: Arc::new(Counters::new(&flow.client.scope_label)),
             health,

@@ -11,7 +11,7 @@ use crate::message::fingerprint::Fingerprint;
 use crate::message::identify::NotNow;
 use crate::message::identify::{IdRule, Identify};
 use crate::message::stand_in::StandInId;
-use crate::worker::reports::summary::DuplicateCounter;
+use crate::worker::state::counters::DuplicateCounter;
 
 pub(super) const TOO_LARGE_FOR_STORE: &str =
     "it is too large for the store's queue: raise `max_bytes` or free disk space";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Lanes;
+use crate::flow::ordering::Lanes;
 
 /// The concurrency and memory limits of a worker.
 ///

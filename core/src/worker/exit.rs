@@ -8,16 +8,16 @@
 
 use std::time::Duration;
 
-use super::input::erased::AnyAck;
-use super::intake::in_flight::InFlight;
-use super::reports::summary::FinalResult;
-use super::stored::handover::{Stored, hand_over, hold_key};
-use super::wait::Wait;
 use crate::flow::disposition::{Disposition, Later, Settled};
 use crate::flow::outcome::retries::placeholder;
 use crate::flow::{self, Completion, Flow, LoadedMessage, Order};
 use crate::outcome::Outcome;
 use crate::unwind::caught_at;
+use crate::worker::handover::{Stored, hand_over, hold_key};
+use crate::worker::source::erased::AnyAck;
+use crate::worker::state::counters::FinalResult;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::wait_state::Wait;
 
 /// What is left to do for a message after the flow has decided about it.
 pub(in crate::worker) enum Exit {

@@ -1,7 +1,4 @@
-//! Stage 1 of the worker: an adapter's source of deliveries, and the decoding of messages into events.
+//! Stage 1 of the worker: turns the messages of a source into events, for a consumer that has a format.
 
-pub(crate) mod backups;
 pub(super) mod decode;
-pub(super) mod erased;
-pub(super) mod shared_ack;
-pub(super) mod source;
+mod shared_ack;

@@ -1,26 +1,23 @@
 //! Receives deliveries from the source while there is capacity, and routes each to its lane, to the key gate or to
 //! the unordered dispatcher.
 
-pub(super) mod budget;
-pub(super) mod content;
-pub(super) mod in_flight;
-
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use self::in_flight::InFlight;
-use super::input::erased::{AnySource, ErasedIncoming};
-use super::lifecycle::tasks::Spawner;
-use super::processing::key_gate::KeyGate;
-use super::processing::lane;
-use super::processing::ordering::LaneId;
-use super::processing::task_queues::TaskQueues;
-use super::processing::unordered::Unordered;
-use super::quota::Amount;
-use super::reports::missing_keys::MissingKeys;
-use super::{Lanes, Shared};
 use crate::flow::ordering::LaneKind;
+use crate::flow::ordering::Lanes;
+use crate::worker::processing::key_gate::KeyGate;
+use crate::worker::processing::lane;
+use crate::worker::processing::task_queues::TaskQueues;
+use crate::worker::processing::unordered::Unordered;
+use crate::worker::quota::Amount;
+use crate::worker::reports::missing_keys::MissingKeys;
+use crate::worker::source::erased::{AnySource, ErasedIncoming};
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::lane_id::LaneId;
+use crate::worker::tasks::Spawner;
 
 /// The most deliveries that are received in one round.
 const MAX_BATCH: usize = 64;

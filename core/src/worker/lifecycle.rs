@@ -1,5 +1,4 @@
-//! The start and the end of a worker and of its tasks.
+//! The start and the end of a worker.
 
 pub(super) mod cutover;
 pub(super) mod member;
-pub(super) mod tasks;

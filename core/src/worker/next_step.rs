@@ -3,8 +3,9 @@
 //! The key gate, the lanes and the handover of followers all ask here. They ask again after each wait, because a key can
 //! become held, and content can be offloaded, at any time.
 
-use super::intake::content::Content;
-use super::intake::in_flight::InFlight;
+use crate::worker::state::content::Content;
+use crate::worker::state::handovers::KeyState;
+use crate::worker::state::in_flight::InFlight;
 
 /// What a message needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,19 +67,6 @@ enum IdState {
     Missing,
     /// It was stored under a stand-in ID, and may have a real one by now.
     StandIn,
-}
-
-/// What the worker knows about the key that a message holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::worker) enum KeyState {
-    /// No earlier message of it waits in the store, or the message holds no key.
-    Free,
-    /// An earlier message of it may be waiting in the store.
-    Held,
-    /// The held keys of the message's assignment are not loaded yet.
-    NotLoaded,
-    /// The message needs a lookup of its own.
-    NotLookedUp,
 }
 
 fn next_step(facts: Facts) -> Step {

@@ -34,7 +34,7 @@ use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::Counts;
 use crate::store::system_tables::{find, redrive_queue};
 use crate::worker::Shared;
-use crate::worker::input::erased::ErasedIncoming;
+use crate::worker::source::erased::ErasedIncoming;
 use crate::worker::stored::queue_source::QueueSource;
 use crate::worker::stored::{probe, waker};
 use crate::worker_duties::redrive;

@@ -1,11 +1,9 @@
-//! What a worker reports beside its deliveries: its health and its counters.
+//! What a worker reports beside its deliveries: its health and its gauges.
 
-pub(super) mod blocked_partitions;
 mod broken_pool;
 pub(super) mod control_report;
 pub(super) mod flood;
 mod full_pool;
 pub(super) mod housekeeping;
 pub(crate) mod missing_keys;
-pub(crate) mod summary;
 pub(super) mod watchdog;

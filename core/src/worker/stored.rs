@@ -1,10 +1,8 @@
-//! The worker's part of durable retries: the way of a message into the store's queue, and back.
+//! The way of a message back from the store's queue, into which a [`handover`](super::handover) has moved it.
 //!
-//! `handover` moves a message that must wait into the queue. `queue_source` takes it back when it is due, as it does
-//! jobs and redriven dead letters. `waker` and `probe` make failed messages due early. The decisions that need no
-//! worker, such as the time of a retry, are in `flow/outcome/retries`.
+//! `queue_source` takes it when it is due, as it does jobs and redriven dead letters. `waker` and `probe` make failed
+//! messages due early. The decisions that need no worker, such as the time of a retry, are in `flow/outcome/retries`.
 
-pub(super) mod handover;
 pub(super) mod probe;
 pub(crate) mod queue_source;
 pub(super) mod waker;

@@ -1,6 +1,8 @@
 //! Handles deliveries that can't be finished yet. They wait with backoff, holding neither a slot nor a claim, and the
 //! cause is reported as a health issue.
 
+pub(super) mod in_place;
+mod in_store;
 pub(super) mod location;
 pub(super) mod offload;
 
@@ -10,14 +12,10 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
+use self::in_store::wait_in_store;
 use self::location::{Cause, WaitLocation};
 use self::offload::OFFLOAD_AFTER;
-use super::Shared;
-use super::intake::budget::{BlockCause, Hold};
-use super::intake::in_flight::InFlight;
-use super::stored::queue_source::wait_in_store;
 use crate::cancellation::Stop;
-use crate::claim::Stage;
 use crate::clock::jittered;
 use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::{Message, Order};
@@ -26,6 +24,10 @@ use crate::logs::repeats::log_repeated;
 use crate::names;
 use crate::policy::Backoff;
 use crate::task;
+use crate::worker::state::Shared;
+use crate::worker::state::budget::BlockCause;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::wait_state::{Wait, WaitState};
 
 const INITIAL_DELAY: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_secs(1);
@@ -33,39 +35,6 @@ const MAX_DELAY: Duration = Duration::from_secs(1);
 const OUTAGE_MAX_DELAY: Duration = Duration::from_secs(10);
 /// After this many runs in a row that did not count as attempts, a delivery is reported in the health.
 const UNCOUNTED_LIMIT: u32 = 3;
-
-/// Why a delivery must wait.
-#[derive(Debug)]
-pub(super) enum Wait {
-    /// It is processed again after this time.
-    Later { why: Later, retry_after: Duration },
-    /// It is processed again after a backoff, unless the cause is fatal or a cancellation.
-    Unsettled(Unsettled),
-}
-
-/// The waiting history of one delivery. Each [`Hold`] marks one cause that blocks it, and stays in place while the
-/// delivery is retried.
-#[derive(Debug, Default)]
-pub(super) struct WaitState {
-    /// The number of consecutive waits, which is the exponent of the backoff.
-    rounds: u32,
-    /// The total length of its waits since it was last offloaded, including the current wait.
-    loaded_wait: Duration,
-    /// The total time spent waiting for a running duplicate.
-    duplicate_wait: Duration,
-    /// Whether `duplicate_wait` has reached the policy's `max_wait`, and that was logged.
-    timed_out: bool,
-    /// Whether its handler was allowed to start since it last waited.
-    has_run: bool,
-    uncounted_runs: u32,
-    /// The error of its last try, if any.
-    last_error: Option<String>,
-    retries: Option<Hold>,
-    store: Option<Hold>,
-    dead_letter: Option<Hold>,
-    id_lookup: Option<Hold>,
-    waiting: Option<Hold>,
-}
 
 /// Returns a token that is cancelled when this process releases the message's key, or `None` if this process does not
 /// hold the key. Call it right after the claim was refused. Later, the key may be released already, and the duplicate
@@ -220,33 +189,6 @@ impl WaitState {
         (self.store, self.dead_letter, self.waiting) =
             (None, None, Some(shared.budget.hold(BlockCause::Waiting)));
         Some(pause)
-    }
-
-    /// Returns whether it waits for something that every message needs, so that no other could use its capacity.
-    pub(super) const fn is_in_outage(&self) -> bool {
-        self.store.is_some() || self.id_lookup.is_some()
-    }
-
-    pub(super) fn record_offloaded(&mut self, shared: &Shared) {
-        self.loaded_wait = Duration::ZERO;
-        if let Some(waiting) = &mut self.waiting {
-            *waiting = shared.budget.hold(BlockCause::WaitingOffloaded);
-        }
-    }
-
-    pub(super) fn record_identified(&mut self) {
-        if self.id_lookup.take().is_some() {
-            self.rounds = 0;
-        }
-    }
-
-    /// Records a granted claim. If the claim is for a run of the handler, nothing blocks the delivery any more. If it
-    /// is for a pending dead letter, the delivery stays blocked until that is confirmed.
-    pub(super) fn record_claim(&mut self, stage: &Stage) {
-        self.store = None;
-        if *stage == Stage::Run {
-            (self.dead_letter, self.waiting, self.has_run) = (None, None, true);
-        }
     }
 
     /// Records a run that did not count as an attempt. No attempt limit ends such retries, so repeated ones become a

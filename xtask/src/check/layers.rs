@@ -1,8 +1,9 @@
-//! Checks that imports in `core` point in one direction: a module may use its own layer and all lower layers.
+//! Checks that imports in `core`, and within its module `worker`, point in one direction: a module may use its own layer
+//! and all lower layers.
 //!
 //! The check follows the module tree from `core/src/lib.rs`, and resolves every path that starts with `crate` or
-//! `super` to a top-level module. Comments and `#[cfg(test)]` items are exempt. So is `lib.rs` with its inline
-//! modules, which re-exports items of all layers. Other modules must not use those re-exports (`crate::Mode`),
+//! `super` to a module of a layer. Comments and `#[cfg(test)]` items are exempt. So is the parent of the layers with its
+//! inline modules, which re-exports items of all layers. Other modules must not use those re-exports (`crate::Mode`),
 //! because such a path hides which layer it refers to.
 
 #[cfg(test)]
@@ -16,8 +17,30 @@ use anyhow::{Context, Result, anyhow, ensure};
 
 use tokens::{Token, tokenize};
 
-/// The layers of `core` with their top-level modules, lowest first. ARCHITECTURE.md describes them.
-const LAYERS: &[(&str, &[&str])] = &[
+/// The layers of one module's children. ARCHITECTURE.md describes them.
+struct Layering {
+    /// The path of that module, which is empty for the crate root.
+    parent: &'static [&'static str],
+    /// The name and the modules of each layer, lowest first.
+    layers: &'static [(&'static str, &'static [&'static str])],
+    /// Whether the parent's own items belong to the highest layer.
+    has_parent_on_top: bool,
+    /// The upward imports that remain, each as a file and the module that it uses.
+    exceptions: &'static [(&'static str, &'static str)],
+}
+
+const CORE: Layering =
+    Layering { parent: &[], layers: CORE_LAYERS, has_parent_on_top: false, exceptions: &[] };
+
+const WORKER: Layering = Layering {
+    parent: &["worker"],
+    layers: WORKER_LAYERS,
+    has_parent_on_top: true,
+    // `Shared` holds the start check's stage and the tracked partitions, whose types are all of their mechanisms.
+    exceptions: &[("worker/state.rs", "deployment"), ("worker/state.rs", "rewind")],
+};
+
+const CORE_LAYERS: &[(&str, &[&str])] = &[
     (
         "base",
         &["activity", "cancellation", "check", "clock", "error", "health", "logs", "metric", "names", "task"],
@@ -32,8 +55,32 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("runtime", &["jobs", "relay", "worker", "worker_duties"]),
 ];
 
+const WORKER_LAYERS: &[(&str, &[&str])] = &[
+    ("state", &["config", "quota", "source", "state", "tasks"]),
+    ("rules", &["next_step", "reports", "wait"]),
+    ("way out", &["exit", "handover"]),
+    ("executors", &["processing"]),
+    ("intake", &["input", "intake"]),
+    (
+        "assembly",
+        &[
+            "backups",
+            "builder",
+            "deployment",
+            "follow",
+            "lifecycle",
+            "operator_agent",
+            "pull",
+            "reader_lease",
+            "rewind",
+            "stored",
+        ],
+    ),
+];
+
 pub(super) fn run(root: &Path) -> Result<()> {
-    let violations = find_violations(&root.join("core/src"), LAYERS)?;
+    let src = root.join("core/src");
+    let violations = [find_violations(&src, &CORE)?, find_violations(&src, &WORKER)?].concat();
     for violation in &violations {
         eprintln!("error: core/src/{violation}");
     }
@@ -45,16 +92,17 @@ pub(super) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns a message for each violation of `layers` in the crate whose `lib.rs` is in the directory `src`.
-fn find_violations(src: &Path, layers: &[(&str, &[&str])]) -> Result<Vec<String>> {
-    let mut checker = LayerChecker { src, layers, violations: Vec::new() };
-    checker.check_file("lib.rs", &[])?;
+/// Returns a message for each violation of `layering` in the crate whose `lib.rs` is in the directory `src`.
+fn find_violations(src: &Path, layering: &Layering) -> Result<Vec<String>> {
+    let mut checker = LayerChecker { src, layering, violations: Vec::new() };
+    let file = if layering.parent.is_empty() { "lib".to_owned() } else { layering.parent.join("/") };
+    checker.check_file(&(file + ".rs"), layering.parent)?;
     Ok(checker.violations)
 }
 
 struct LayerChecker<'a> {
     src: &'a Path,
-    layers: &'a [(&'a str, &'a [&'a str])],
+    layering: &'a Layering,
     violations: Vec<String>,
 }
 
@@ -91,8 +139,9 @@ impl<'a> LayerChecker<'a> {
                 }
                 ("crate" | "super", [Token { text: "::", .. }, ..]) => {
                     let mut targets = Vec::new();
-                    next = resolve(rest, current().count(), &mut targets);
-                    if let Some(importer) = module.first() {
+                    let parent = self.layering.parent;
+                    next = resolve(rest, current().collect(), parent, &mut targets);
+                    if let Some(importer) = module.get(parent.len()) {
                         targets.iter().for_each(|target| self.check_import(file, importer, target));
                     }
                 }
@@ -105,11 +154,11 @@ impl<'a> LayerChecker<'a> {
 
     /// Checks the module at the path `child`, which `parent_file` declares in `line`.
     fn check_child(&mut self, parent_file: &str, line: usize, child: &[&str]) -> Result<()> {
-        if let [name] = child
+        if let Some([name]) = child.strip_prefix(self.layering.parent)
             && self.layer(name).is_none()
         {
             self.violations.push(format!(
-                "{parent_file}:{line}: the module `{name}` is in no layer; add it to `LAYERS` in xtask"
+                "{parent_file}:{line}: the module `{name}` is in no layer; add it to the layers in xtask"
             ));
             return Ok(());
         }
@@ -118,9 +167,13 @@ impl<'a> LayerChecker<'a> {
         self.check_file(&(path + extension), child)
     }
 
-    /// Checks that the top-level module `importer` may use `target`, which is an item of the crate root.
+    /// Checks that the module `importer` of a layer may use `target`, which is an item of their parent.
     fn check_import(&mut self, file: &str, importer: &str, target: &Token<'_>) {
         let Token { text: name, line } = target;
+        let Layering { parent, layers, has_parent_on_top, exceptions } = self.layering;
+        if exceptions.contains(&(file, name)) {
+            return;
+        }
         let problem = match (self.layer(importer), self.layer(name)) {
             (Some((own_index, own_layer)), Some((index, layer))) if index > own_index => {
                 format!(
@@ -128,48 +181,54 @@ impl<'a> LayerChecker<'a> {
                 )
             }
             (_, Some(_)) => return,
+            (Some((own_index, _)), None) if *has_parent_on_top && own_index + 1 == layers.len() => return,
             (_, None) => format!(
-                "`crate::{name}` is not a module of any layer; import the item from the module that defines it"
+                "`{}` is not a module of any layer; import the item from the module that defines it",
+                [&["crate"], *parent, &[name]].concat().join("::")
             ),
         };
         self.violations.push(format!("{file}:{line}: {problem}"));
     }
 
-    /// Returns the index and the name of the layer that contains a top-level module.
+    /// Returns the index and the name of the layer that contains `module`.
     fn layer(&self, module: &str) -> Option<(usize, &'a str)> {
-        let mut layers = self.layers.iter().enumerate();
+        let mut layers = self.layering.layers.iter().enumerate();
         layers.find_map(|(index, (name, modules))| modules.contains(&module).then_some((index, *name)))
     }
 }
 
 /// Reads the path or `use` tree at the start of `tokens`, and returns the tokens that follow it.
 ///
-/// The path is relative to a module that is `depth` levels below the crate root. Every segment that names an item
-/// of the crate root is added to `targets`.
-fn resolve<'t, 's>(tokens: &'t [Token<'s>], depth: usize, targets: &mut Vec<Token<'s>>) -> &'t [Token<'s>] {
+/// The path is relative to `module`. Every segment that names an item of the module `parent` is added to `targets`.
+fn resolve<'t, 's>(
+    tokens: &'t [Token<'s>],
+    mut module: Vec<&'t str>,
+    parent: &[&str],
+    targets: &mut Vec<Token<'s>>,
+) -> &'t [Token<'s>] {
     let [first, after @ ..] = tokens else { return tokens };
     let mut rest = after;
-    let depth = match first.text {
+    match first.text {
         "{" => {
             while let [next, after @ ..] = rest {
                 rest = match next.text {
                     "}" => return after,
                     "," => after,
                     "as" => after.get(1..).unwrap_or_default(),
-                    _ => resolve(rest, depth, targets),
+                    _ => resolve(rest, module.clone(), parent, targets),
                 };
             }
             return rest;
         }
-        "crate" => 0,
-        "super" => depth.saturating_sub(1),
-        _ => {
-            targets.extend((depth == 0).then_some(*first));
-            depth + 1
+        "crate" => module.clear(),
+        "super" => _ = module.pop(),
+        name => {
+            targets.extend((module == parent).then_some(*first));
+            module.push(name);
         }
-    };
+    }
     match rest {
-        [Token { text: "::", .. }, after @ ..] => resolve(after, depth, targets),
+        [Token { text: "::", .. }, after @ ..] => resolve(after, module, parent, targets),
         _ => rest,
     }
 }

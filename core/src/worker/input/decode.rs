@@ -19,16 +19,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use self::backlog::{Backlog, Charge, Waiting};
-use super::erased::{AnySource, ErasedIncoming};
 use super::shared_ack;
 use crate::flow::admission::decode;
 use crate::health::IssueText;
 use crate::logs::repeats::log_repeated;
 use crate::message::delivery::Delivery;
 use crate::policy::Backoff;
-use crate::worker::intake::budget::BlockCause;
 use crate::worker::quota::Amount;
-use crate::worker::{Assignment, Shared};
+use crate::worker::source::Assignment;
+use crate::worker::source::erased::{AnySource, ErasedIncoming};
+use crate::worker::state::Shared;
+use crate::worker::state::budget::BlockCause;
 
 const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(5));
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use super::erased::AnyAck;
-use super::source::ClaimWatch;
 use crate::flow::disposition::{Later, Settled};
+use crate::worker::source::ClaimWatch;
+use crate::worker::source::erased::AnyAck;
 
 /// Returns an ack for each of `count` events.
 pub(in crate::worker) fn split(ack: Box<dyn AnyAck>, count: usize) -> Vec<Box<dyn AnyAck>> {

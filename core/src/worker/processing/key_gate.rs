@@ -26,16 +26,16 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use self::batches::{Batches, PartitionId};
+use self::batches::Batches;
 use self::keys::{Key, Keys};
 use self::routes::ByRoute;
 use self::singles::Singles;
-use super::ordering::LaneId;
 use super::unordered::Unordered;
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::lifecycle::tasks::Spawner;
-use crate::worker::wait::Wait;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::lane_id::LaneId;
+use crate::worker::state::ticket::{Event, PartitionId};
+use crate::worker::tasks::Spawner;
 use crate::worker::wait::offload::OFFER_INTERVAL;
 
 /// From this many waiting messages on, a key is faster in its own lane, which need not wait for each outcome.
@@ -44,46 +44,6 @@ const MIN_LANE_BACKLOG: usize = 4;
 /// Returns whether a healthy key with this many waiting messages belongs in its own lane.
 pub(in crate::worker) const fn prefers_lane(shared: &Shared, waiting: usize) -> bool {
     shared.batch.is_none() && waiting >= MIN_LANE_BACKLOG
-}
-
-enum Event {
-    Arrived(Vec<(LaneId, InFlight)>),
-    Returned(Box<(InFlight, Resume)>),
-    TicketEnded { key: usize, was_slow: bool },
-    BatchEnded(PartitionId),
-    IntakeEnded,
-}
-
-/// How a message continues after it has returned.
-pub(in crate::worker) enum Resume {
-    AtGate,
-    /// In its key's own lane, where it first waits if there is a reason.
-    InLane(Option<Wait>),
-}
-
-/// A *ticket* is the right to run an ordering key, and blocks the later messages of that key until it is dropped. It
-/// belongs to a message, or to the key's own lane.
-pub(in crate::worker) struct KeyTicket {
-    events: UnboundedSender<Event>,
-    /// The gate's index of the ordering key.
-    pub(in crate::worker) key: usize,
-    pub(in crate::worker) index_in_batch: usize,
-    pub(in crate::worker) was_slow: bool,
-}
-
-impl Drop for KeyTicket {
-    fn drop(&mut self) {
-        let _ = self.events.send(Event::TicketEnded { key: self.key, was_slow: self.was_slow });
-    }
-}
-
-impl InFlight {
-    /// Puts a message that has a ticket back in front of its key. Return several in reverse order.
-    pub(in crate::worker) fn return_to_gate(self, resume: Resume) {
-        if let Some(events) = self.ticket.as_ref().map(|ticket| ticket.events.clone()) {
-            let _ = events.send(Event::Returned(Box::new((self, resume))));
-        }
-    }
 }
 
 /// The intake's handle. When it is dropped, the gate finishes the messages that it has, and ends.

@@ -5,7 +5,7 @@
 //! behind that message, because two lanes that contain duplicates of each other's messages could otherwise deadlock.
 //! If handlers are slow, the batches shrink, so that few claims are held ahead of their runs.
 //!
-//! With durable retries, a message that must wait [moves into the store](crate::worker::stored::handover), and the lane continues.
+//! With durable retries, a message that must wait [moves into the store](crate::worker::handover), and the lane continues.
 //!
 //! A batch does not stop at a duplicate or a skipped message, because that would cost a round trip for each one.
 //!
@@ -34,8 +34,7 @@ use self::batch_size::BatchSize;
 use self::deferred::Waiting;
 use self::failure_streak::FailureStreak;
 use self::turn::Interrupted;
-use super::key_gate::{KeyTicket, prefers_lane};
-use super::ordering::LaneId;
+use super::key_gate::prefers_lane;
 use super::pipeline::{PendingOutcome, Pipeline};
 use super::task_queues::TaskQueues;
 use crate::flow::Order;
@@ -44,10 +43,13 @@ use crate::flow::disposition::Later;
 use crate::flow::execution::batch;
 use crate::flow::ordering::HeldKey;
 use crate::mode::Mode;
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::lane_id::LaneId;
+use crate::worker::state::ticket::KeyTicket;
+use crate::worker::state::wait_state::Wait;
 use crate::worker::wait::offload::OFFLOAD_AFTER;
-use crate::worker::wait::{Wait, key_release_token, wait};
+use crate::worker::wait::{key_release_token, wait};
 
 /// A key that the [key gate](super::key_gate) has given a lane of its own.
 pub(in crate::worker) struct GatedKey {

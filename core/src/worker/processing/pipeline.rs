@@ -11,10 +11,10 @@ use crate::health::IssueText;
 use crate::message::id::DedupKey;
 use crate::outcome::Outcome;
 use crate::store::queue::QueueChanges;
-use crate::worker::Shared;
 use crate::worker::exit::Settlement;
-use crate::worker::intake::budget::{BlockCause, Hold};
-use crate::worker::intake::in_flight::InFlight;
+use crate::worker::state::Shared;
+use crate::worker::state::budget::{BlockCause, Hold};
+use crate::worker::state::in_flight::InFlight;
 
 /// The outcome of a successful run that waits to be stored, with the deliveries to settle afterwards.
 pub(in crate::worker) struct PendingOutcome {

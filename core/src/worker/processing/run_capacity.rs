@@ -2,10 +2,10 @@
 //!
 //! `ARCHITECTURE.md` lists these waits among all others, with the reason for each.
 
-use super::fair_semaphore::FairPermit;
 use crate::flow::admission::control::Admission;
 use crate::flow::{BatchSlot, IsolationPermit};
-use crate::worker::Shared;
+use crate::worker::state::Shared;
+use crate::worker::state::fair_semaphore::FairPermit;
 
 /// What a message or a batch holds while it is claimed and runs.
 ///

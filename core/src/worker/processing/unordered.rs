@@ -17,21 +17,22 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 use self::claim_group::{ClaimGroup, HandlerSlot};
-use super::fair_semaphore::PartitionShare;
-use super::key_gate::Resume;
 use super::pipeline::{PendingOutcome, Pipeline};
-use super::slow_lanes::SLOW_HANDLER;
 use super::task_queues::TaskQueues;
 use crate::flow::admission::control::Admission;
 use crate::flow::claim::{self, Claimed, NoLease, Starting, Subject};
 use crate::flow::disposition::{Disposition, Later};
 use crate::flow::{self, Completion, Handled, IsolationPermit, Order};
-use crate::worker::Shared;
 use crate::worker::exit::Exit;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::lifecycle::tasks::Spawner;
-use crate::worker::stored::handover::release_claims_of_stored;
-use crate::worker::wait::{Wait, key_release_token, wait};
+use crate::worker::handover::release_claims_of_stored;
+use crate::worker::state::Shared;
+use crate::worker::state::fair_semaphore::PartitionShare;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::slow_lanes::SLOW_HANDLER;
+use crate::worker::state::ticket::Resume;
+use crate::worker::state::wait_state::Wait;
+use crate::worker::tasks::Spawner;
+use crate::worker::wait::{key_release_token, wait};
 
 /// The maximum numbers of claims and of outcomes in one call to the store.
 pub(in crate::worker) const MAX_CLAIM_BATCH: usize = 256;

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use super::source::Consumer;
-use crate::worker::processing::ordering::LaneId;
+use crate::worker::state::lane_id::LaneId;
 use crate::worker::{Lanes, Limits, Shared};
 
 /// The prefetch is the number of quick messages that were settled in this time.

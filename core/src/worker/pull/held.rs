@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::client::{PullError, PullErrorKind, Pulled, Receipt, Subscription};
 use super::demand::Load;
 use crate::worker::ClaimWatch;
-use crate::worker::processing::ordering::LaneId;
+use crate::worker::state::lane_id::LaneId;
 
 /// The latest delivery of a message.
 pub(super) struct Grant {

@@ -19,7 +19,7 @@ use crate::clock::timeout;
 use crate::error::StoreError;
 use crate::health::{IssueKind, IssueText};
 use crate::message::delivery::Delivery;
-use crate::worker::input::backups::{BackupId, Backups};
+use crate::worker::backups::{BackupId, Backups};
 use crate::worker::{Shared, Worker};
 
 /// Workers recognize each other's backups by this text, so it must not change.

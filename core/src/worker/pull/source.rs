@@ -13,8 +13,8 @@ use crate::cancellation::Signal;
 use crate::clock::Clock;
 use crate::message::marks::near_delivery_limit;
 use crate::names;
-use crate::worker::processing::ordering::LaneId;
 use crate::worker::reader_lease::ReaderLease;
+use crate::worker::state::lane_id::LaneId;
 use crate::worker::{Ack, Assignment, ClaimWatch, Incoming, Lanes, Shared, Source, Worker, WorkerConfig};
 
 pub(super) struct Consumer {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::health::IssueText;
 use crate::store::tx_capacity::{ConnectFailures, TxCapacity};
-use crate::worker::Shared;
+use crate::worker::state::Shared;
 
 /// The failures must span this time, so that a lost connection or a restart of the server is not reported.
 const REPORT_AFTER: Duration = Duration::from_secs(5);

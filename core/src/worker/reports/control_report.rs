@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::health::{IssueKind, IssueText};
 use crate::names;
-use crate::worker::Shared;
+use crate::worker::state::Shared;
 
 /// Updates the health issues and gauges. Returns whether any of these causes holds back deliveries.
 pub(in crate::worker) fn update(shared: &Shared) -> bool {

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::health::IssueKind;
-use crate::worker::Shared;
+use crate::worker::state::Shared;
 
 const PERIOD: Duration = Duration::from_secs(300);
 /// The issue clears after this long without such a dead letter.

@@ -12,7 +12,7 @@ use crate::activity::Wait;
 use crate::flow::Flow;
 use crate::health::{IssueKind, IssueText};
 use crate::store::tx_capacity::TxCapacity;
-use crate::worker::Shared;
+use crate::worker::state::Shared;
 
 /// A transaction is slow once it has been seen for this long.
 const SLOW_AFTER: Duration = Duration::from_secs(2);

@@ -8,9 +8,10 @@ use std::time::Duration;
 use super::flood::FloodWatch;
 use super::watchdog::Watchdog;
 use crate::flow::disposition::Unsettled;
+use crate::health::HealthGauges;
 use crate::names;
 use crate::outbox::OutboxMonitor;
-use crate::worker::{HealthGauges, Shared};
+use crate::worker::state::Shared;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

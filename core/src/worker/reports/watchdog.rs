@@ -8,7 +8,7 @@ use super::full_pool::{self, FullPool};
 use crate::activity::{STALL_AFTER, Wait};
 use crate::flow::IsolationPermit;
 use crate::health::{IssueKind, IssueText};
-use crate::worker::Shared;
+use crate::worker::state::Shared;
 
 /// Runs the checks. Dropping it clears the health issues that it has reported.
 pub(in crate::worker) struct Watchdog<'a> {

@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc};
 
-pub(in crate::worker) use self::ack::wait_in_store;
 use self::demand::{Demand, SWEEP_INTERVAL};
 use self::placeholders::DeadLetterIds;
 use self::share::Share;
@@ -45,7 +44,7 @@ use crate::store::queue::QueueName;
 use crate::store::taken_entries::TakenEntries;
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 use crate::worker::follow::Gate;
-use crate::worker::input::erased::ErasedIncoming;
+use crate::worker::source::erased::ErasedIncoming;
 use crate::worker::{Shared, Worker};
 
 /// The most entries, and bytes, that one call takes from the store.

@@ -2,7 +2,7 @@
 
 use crate::flow::Order;
 use crate::store::queued_entry::EntryKind;
-use crate::worker::intake::in_flight::InFlight;
+use crate::worker::state::in_flight::InFlight;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::worker) enum WaitLocation {

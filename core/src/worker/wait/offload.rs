@@ -7,9 +7,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use crate::cancellation::Stop;
-use crate::worker::Shared;
-use crate::worker::intake::content::Content;
-use crate::worker::intake::in_flight::InFlight;
+use crate::worker::state::Shared;
+use crate::worker::state::content::Content;
+use crate::worker::state::in_flight::InFlight;
 
 /// Shorter waits are not worth a second fetch.
 pub(in crate::worker) const OFFLOAD_AFTER: Duration = Duration::from_secs(1);

@@ -3,11 +3,16 @@
 use super::*;
 
 const TWO_LAYERS: &[(&str, &[&str])] = &[("lower", &["low", "peer"]), ("upper", &["high"])];
+const CRATE: Layering = Layering { layers: TWO_LAYERS, ..CORE };
 const UPWARD: &str = "`low` (lower) must not use `high` (upper), which is in a higher layer";
 
 /// Returns the violations in a crate with the modules `low`, `peer` and `high`. They are empty unless `files` has
 /// their source.
 fn violations(files: &[(&str, &str)]) -> Vec<String> {
+    violations_of(&CRATE, files)
+}
+
+fn violations_of(layering: &Layering, files: &[(&str, &str)]) -> Vec<String> {
     let src = tempfile::tempdir().unwrap();
     let lib = "mod low; mod peer; pub mod high; pub use high::Mode; pub mod json { pub use crate::high::X; }";
     for (name, source) in
@@ -17,7 +22,7 @@ fn violations(files: &[(&str, &str)]) -> Vec<String> {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, source).unwrap();
     }
-    find_violations(src.path(), TWO_LAYERS).unwrap()
+    find_violations(src.path(), layering).unwrap()
 }
 
 #[test]
@@ -99,5 +104,25 @@ fn test_code_is_exempt_but_the_code_after_it_is_not() {
 #[test]
 fn top_level_module_without_a_layer_fails() {
     let found = violations(&[("lib.rs", "mod low;\npub mod new;\n#[cfg(test)] mod tests;"), ("new.rs", "")]);
-    assert_eq!(found, ["lib.rs:2: the module `new` is in no layer; add it to `LAYERS` in xtask"]);
+    assert_eq!(found, ["lib.rs:2: the module `new` is in no layer; add it to the layers in xtask"]);
+}
+
+#[test]
+fn layers_within_a_module_refuse_upward_imports_and_its_own_items_below_the_top() {
+    let exceptions = &[("worker/peer.rs", "high")];
+    let layering = Layering { layers: TWO_LAYERS, exceptions, ..WORKER };
+    let files = [
+        ("worker.rs", "mod low; mod peer; mod high; use self::high::X; pub struct Worker;"),
+        (
+            "worker/low.rs",
+            "use crate::{high::X, worker::peer::Y};\nuse super::high::X;\nuse crate::worker::Worker;",
+        ),
+        ("worker/peer.rs", "use crate::worker::high::X;"),
+        ("worker/high.rs", "use crate::worker::{Worker, low::X};"),
+    ];
+    let hidden = "`crate::worker::Worker` is not a module of any layer; import the item from the module that defines it";
+    assert_eq!(
+        violations_of(&layering, &files),
+        [format!("worker/low.rs:2: {UPWARD}"), format!("worker/low.rs:3: {hidden}")]
+    );
 }

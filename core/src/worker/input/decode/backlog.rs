@@ -13,12 +13,13 @@ use super::{Events, Head, ended, split};
 use crate::activity::STALL_AFTER;
 use crate::clock::timeout;
 use crate::message::delivery::Delivery;
-use crate::worker::input::erased::{AnyAck, ErasedIncoming};
-use crate::worker::intake::budget::BlockCause;
-use crate::worker::intake::content::Content;
 use crate::worker::quota::Amount;
+use crate::worker::source::Assignment;
+use crate::worker::source::erased::{AnyAck, ErasedIncoming};
+use crate::worker::state::Shared;
+use crate::worker::state::budget::BlockCause;
+use crate::worker::state::content::Content;
 use crate::worker::wait::offload::{OFFER_INTERVAL, OFFLOAD_AFTER};
-use crate::worker::{Assignment, Shared};
 
 /// How many offloaded messages are requested ahead of their turn.
 const READ_AHEAD: usize = 32;

@@ -1,6 +1,6 @@
 //! Forms batches from the ready keys of each partition, and runs each in a [mixed lane](crate::worker::processing::lane::mixed).
 //!
-//! A full batch immediately joins the [queue of its partition](crate::worker::processing::fair_semaphore). A smaller one waits
+//! A full batch immediately joins the [queue of its partition](crate::worker::state::fair_semaphore). A smaller one waits
 //! for its linger time, and then for the partition's running batches, whose keys will fill it up. Otherwise the batches
 //! would shrink to one key each.
 
@@ -12,12 +12,13 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
+use super::ReadyKeys;
 use super::keys::{Key, Keys};
-use super::{Event, ReadyKeys};
-use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::lane::mixed;
-use crate::worker::processing::ordering::LaneId;
-use crate::worker::{BatchLimits, Shared};
+use crate::worker::state::BatchLimits;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::ticket::{Event, PartitionId};
 
 const MAX_DELAY: Duration = Duration::from_millis(100);
 
@@ -41,13 +42,6 @@ pub(super) struct Batches {
     linger: Duration,
     partitions: BTreeMap<PartitionId, Partition>,
     slot_requests: FuturesUnordered<BoxFuture<'static, PartitionId>>,
-}
-
-/// Keys that must be fetched again form batches of their own, so that the others don't wait for the broker.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct PartitionId {
-    lane: LaneId,
-    is_offloaded: bool,
 }
 
 impl PartitionId {

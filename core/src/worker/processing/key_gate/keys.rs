@@ -9,15 +9,16 @@ use std::time::Duration;
 use slab::Slab;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::{Event, KeyTicket, ReadyKeys, Resume};
+use super::ReadyKeys;
 use crate::flow::disposition::Later;
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::lifecycle::tasks::Spawner;
 use crate::worker::processing::lane;
-use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
-use crate::worker::wait::Wait;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::lane_id::LaneId;
+use crate::worker::state::ticket::{Event, KeyTicket, Resume};
+use crate::worker::state::wait_state::Wait;
+use crate::worker::tasks::Spawner;
 use crate::worker::wait::offload::{OFFLOAD_AFTER, offload_delay};
 
 pub(super) struct Keys {

@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use super::ReadyKeys;
-use super::batches::{Batches, PartitionId};
+use super::batches::Batches;
 use super::keys::{Key, Keys};
 use super::singles::Singles;
-use crate::worker::intake::in_flight::InFlight;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::ticket::PartitionId;
 
 pub(super) struct ByRoute {
     pub(super) batches: Batches,

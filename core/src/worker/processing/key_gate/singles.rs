@@ -1,5 +1,5 @@
 //! Passes the next message of each ready key to [`Unordered::run_concurrently`], as slots become free. Each key waits
-//! for its slot in the [queue of its partition](crate::worker::processing::fair_semaphore), together with the lanes.
+//! for its slot in the [queue of its partition](crate::worker::state::fair_semaphore), together with the lanes.
 //!
 //! Under load, slots are freed one at a time, and each claim call costs a round trip. An inbox usually has more slots
 //! than connections, so keys that would only queue for a connection wait here instead, and share one call.
@@ -37,11 +37,11 @@ use tokio::task::coop::unconstrained;
 use super::keys::{Key, Keys};
 use super::{MIN_LANE_BACKLOG, ReadyKeys};
 use crate::flow::admission::control::Admission;
-use crate::worker::Shared;
 use crate::worker::next_step::Step;
-use crate::worker::processing::fair_semaphore::{FairPermit, PartitionShare, Queue};
-use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::unordered::{MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
+use crate::worker::state::Shared;
+use crate::worker::state::fair_semaphore::{FairPermit, PartitionShare, Queue};
+use crate::worker::state::lane_id::LaneId;
 
 /// How long keys wait for others while their partitions have a backlog for connections. The limit is for duplicates,
 /// which need no connection.

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 use crate::flow::LoadedMessage;
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
-use crate::worker::reports::blocked_partitions::DELAYED_AFTER;
+use crate::worker::state::Shared;
+use crate::worker::state::blocked_partitions::DELAYED_AFTER;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::lane_id::LaneId;
 use crate::worker::wait::offload::{OFFER_INTERVAL, OFFLOAD_AFTER};
 
 /// The queue of one lane.

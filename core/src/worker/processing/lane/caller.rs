@@ -9,8 +9,8 @@ use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::{AttemptError, Caller, Lease};
 use crate::message::delivery::Position;
 use crate::mode::Mode;
-use crate::worker::Shared;
 use crate::worker::processing::pipeline::Pipeline;
+use crate::worker::state::Shared;
 
 /// Connects the flow of the head, which is at `position`, to the rest of its lane.
 pub(super) struct LaneCaller<'a, 'b> {

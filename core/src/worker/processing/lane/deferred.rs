@@ -16,9 +16,11 @@ use crate::flow::execution::batch;
 use crate::flow::ordering::HeldKey;
 use crate::flow::{self, Handled, Lease, Order};
 use crate::worker::exit::Exit;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::stored::handover::{MAX_CALL_LEN, hand_over_batch};
-use crate::worker::wait::{Wait, wait};
+use crate::worker::handover::hand_over_batch;
+use crate::worker::state::handovers::calls::MAX_CALL_LEN;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::wait_state::Wait;
+use crate::worker::wait::wait;
 
 /// How often a message that waits in place joins a batch again. After that, its batch may have a key that always fails.
 const MAX_REJOINS: u8 = 8;

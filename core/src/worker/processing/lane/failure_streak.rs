@@ -5,8 +5,8 @@ use crate::dead_letter::DeadLetterReason;
 use crate::flow::disposition::Settled;
 use crate::message::delivery::Position;
 use crate::outcome::FailReason;
-use crate::worker::Shared;
-use crate::worker::intake::budget::{BlockCause, Hold};
+use crate::worker::state::Shared;
+use crate::worker::state::budget::{BlockCause, Hold};
 
 #[derive(Default)]
 pub(super) struct FailureStreak {

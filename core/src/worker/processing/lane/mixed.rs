@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use super::turn::Interrupted;
 use super::{Lane, Role};
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::processing::key_gate::Resume;
-use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::task_queues::TaskQueues;
-use crate::worker::wait::Wait;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::lane_id::LaneId;
+use crate::worker::state::ticket::Resume;
+use crate::worker::state::wait_state::Wait;
 
 /// After this time, a mixed lane neither retries a failed batch nor begins another shared transaction. Its keys
 /// continue concurrently instead.

@@ -15,12 +15,12 @@ use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::execution::batch;
 use crate::flow::{self, BatchSlot, Handled, Order};
 use crate::store::queued_entry::EntryKind;
-use crate::worker::Shared;
 use crate::worker::exit::{Exit, Settlement};
-use crate::worker::intake::in_flight::InFlight;
 use crate::worker::next_step::Step;
 use crate::worker::processing::pipeline::PendingOutcome;
-use crate::worker::wait::Wait;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::wait_state::Wait;
 use crate::worker::wait::offload::offload_delay;
 
 /// Why the head of a lane is not finished.

@@ -15,17 +15,17 @@ use crate::flow::disposition::Unsettled;
 use crate::flow::execution::batch;
 use crate::flow::execution::batch::routes::Sharing;
 use crate::flow::{BatchSlot, IsolationPermit, Lease, Order, SHORT_TIMEOUT};
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::next_step::Step;
-use crate::worker::processing::ordering::LaneId;
-use crate::worker::processing::pipeline::PendingOutcome;
-use crate::worker::processing::run_capacity::RunCapacity;
-use crate::worker::processing::slow_lanes::SLOW_HANDLER;
-use crate::worker::stored::handover::{
+use crate::worker::handover::{
     find_free_keys, hand_over_followers, mark_free_keys, orders_to_look_up, release_claims_of_stored,
 };
-use crate::worker::wait::Wait;
+use crate::worker::next_step::Step;
+use crate::worker::processing::pipeline::PendingOutcome;
+use crate::worker::processing::run_capacity::RunCapacity;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::lane_id::LaneId;
+use crate::worker::state::slow_lanes::SLOW_HANDLER;
+use crate::worker::state::wait_state::Wait;
 use crate::worker::wait::offload::OFFLOAD_AFTER;
 
 use self::Interrupted::{Flushed, HeadChanged, HeadWaits, Rejoins, WriteFailed};

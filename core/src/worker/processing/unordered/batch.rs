@@ -8,9 +8,9 @@ use super::{MAX_CLAIM_BATCH, Unordered};
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::execution::batch;
 use crate::flow::{Handled, Lease, Order};
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
 use crate::worker::processing::run_capacity::RunCapacity;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
 
 /// A delivery and the result of its claim.
 type Member = (InFlight, Claimed);

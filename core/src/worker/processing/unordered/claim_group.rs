@@ -12,8 +12,8 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::flow::claim::Claimed;
 use crate::flow::{AttemptError, Caller};
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::processing::fair_semaphore::PartitionShare;
+use crate::worker::state::fair_semaphore::PartitionShare;
+use crate::worker::state::in_flight::InFlight;
 
 pub(super) struct ClaimGroup(Mutex<GroupState>);
 

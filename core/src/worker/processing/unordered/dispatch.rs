@@ -10,10 +10,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{BATCH_QUEUE, MAX_CLAIM_BATCH, SLOT_LINGER, Unordered};
 use crate::clock::timeout;
 use crate::flow::ordering::LaneKind;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::processing::fair_semaphore::FairPermit;
-use crate::worker::processing::ordering::LaneId;
 use crate::worker::processing::run_capacity::RunCapacity;
+use crate::worker::state::fair_semaphore::FairPermit;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::lane_id::LaneId;
 
 /// How often deliveries that wait for a slot are checked, and dropped if their assignment is closing. The revocation
 /// of a partition waits until its deliveries are gone.

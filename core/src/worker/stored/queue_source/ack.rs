@@ -8,16 +8,14 @@ use tokio::sync::oneshot;
 
 use super::share::Permit;
 use super::{InFlightEntries, RETRY_AFTER};
-use crate::clock::timeout;
 use crate::dead_letter::{DeadLetterReason, hook};
-use crate::flow::disposition::{Later, Settled};
+use crate::flow::disposition::Settled;
 use crate::flow::outcome::retries::placeholder;
 use crate::outcome::FailReason;
 use crate::store::queue::Verdict;
 use crate::store::queued_entry::QueuedEntry;
 use crate::task;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::{Ack, Shared};
+use crate::worker::Ack;
 
 /// After this time, the rest of a run is handed back. Behind slow handlers it would count as stalled, and keep other
 /// keys from its slot.
@@ -139,32 +137,6 @@ impl Drop for QueueAck {
                 taken.poll_now.notify_one();
             }
             None => {}
-        }
-    }
-}
-
-/// Returns `item` to the store for `delay`. If the store fails, this goes on trying until the delay has passed, because
-/// the entry would otherwise be due immediately.
-pub(in crate::worker) async fn wait_in_store(
-    shared: &Shared,
-    mut item: InFlight,
-    why: Later,
-    delay: Duration,
-) {
-    let clock = &*shared.flow.clock;
-    // The other claim usually ends long before its lease does.
-    let delay = if why == Later::InProgress { delay.clamp(RETRY_AFTER / 20, RETRY_AFTER) } else { delay };
-    if let Some(entry) = item.message.queued().filter(|entry| !entry.has_other_source) {
-        shared.flow.schedule.record_wait(entry.place.order, &item.message, &entry.history(), delay);
-    }
-    let due_at = clock.monotonic().saturating_add(delay);
-    loop {
-        let left = due_at.saturating_sub(clock.monotonic());
-        if item.return_later(why, left).await
-            || timeout(clock, RETRY_AFTER, shared.closing.raised()).await.is_some()
-            || left <= RETRY_AFTER
-        {
-            return;
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::queue_format::empty_key_order;
 use crate::store::queue::Taken;
 use crate::store::queued_entry::{EntryKind, EntryRun, QueuedEntry};
 use crate::worker::Assignment;
-use crate::worker::input::erased::ErasedIncoming;
+use crate::worker::source::erased::ErasedIncoming;
 
 impl QueueSource<'_> {
     pub(super) fn decode_group(&self, group: Group, server: Option<ServerId>) -> Vec<ErasedIncoming> {

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use super::{Obstacle, RETRY_AFTER, RETRY_AFTER_FULL, Stored};
+use super::Stored;
 use crate::flow::disposition::Later;
 use crate::flow::outcome::retries::placeholder::{self, CHECK_INTERVAL};
 use crate::store::queue::{Handover, HandoverKind};
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::wait::Wait;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::wait_state::Wait;
+use crate::worker::wait::in_place::{Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
 
 /// Holds the key of `item`, or returns how the delivery must wait for another try.
 pub(in crate::worker) async fn hold_key(item: &mut InFlight) -> Result<(), Wait> {

@@ -8,10 +8,11 @@ use std::time::Duration;
 use slab::Slab;
 use tokio::sync::Notify;
 
+use crate::health::HealthCell;
 use crate::health::{IssueKind, IssueText};
 use crate::message::delivery::{Delivery, Position};
+use crate::worker::config::Limits;
 use crate::worker::quota::Amount;
-use crate::worker::{HealthCell, Limits};
 
 /// The deliveries in flight, measured against the worker's limits.
 #[derive(Debug)]

@@ -18,7 +18,7 @@ pub(in crate::worker) struct Capacity {
 }
 
 impl Capacity {
-    pub(super) fn new(flow: &Flow, limit: Option<Bound>) -> Self {
+    pub(in crate::worker) fn new(flow: &Flow, limit: Option<Bound>) -> Self {
         let disk = flow.client.store.local().disk();
         let share = disk.map(|disk| Bound { bytes: disk.max_bytes / DISK_PARTS, ..Bound::default() });
         Self { limit: limit.or(share).unwrap_or_default(), messages: 0.into(), bytes: 0.into() }
@@ -30,17 +30,17 @@ impl Capacity {
         self.bytes.store(counts.map_or(0, |counts| counts.bytes), Ordering::Relaxed);
     }
 
-    pub(super) fn add(&self, bytes: usize) {
+    pub(in crate::worker) fn add(&self, bytes: usize) {
         self.messages.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::worker) fn is_empty(&self) -> bool {
         self.messages.load(Ordering::Relaxed) == 0
     }
 
     /// Returns how many more messages and bytes fit.
-    pub(super) fn remaining(&self) -> (usize, usize) {
+    pub(in crate::worker) fn remaining(&self) -> (usize, usize) {
         let left = |limit: u64, used: &AtomicU64| {
             usize::try_from(limit.saturating_sub(used.load(Ordering::Relaxed))).unwrap_or(usize::MAX)
         };
@@ -48,7 +48,7 @@ impl Capacity {
     }
 
     /// Returns the text of the health issue if the queue is full.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(in crate::worker) fn check(&self) -> Result<(), String> {
         let (limit, unit) = match self.remaining() {
             (0, _) => (self.limit.messages, "messages"),
             (_, 0) => (self.limit.bytes, "bytes"),

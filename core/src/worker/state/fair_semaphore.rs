@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::ordering::LaneId;
+use super::lane_id::LaneId;
 use crate::clock::Clock;
 
 /// For how long a partition passes its turn. The limit keeps a few hanging keys from stopping their partition.
@@ -74,8 +74,8 @@ impl Drop for PartitionShare {
 
 /// A permit of a [`FairSemaphore`].
 pub(in crate::worker) struct FairPermit {
-    pub(super) share: PartitionShare,
-    pub(super) permit: OwnedSemaphorePermit,
+    pub(in crate::worker) share: PartitionShare,
+    pub(in crate::worker) permit: OwnedSemaphorePermit,
 }
 
 impl FairSemaphore {
@@ -92,7 +92,7 @@ impl FairSemaphore {
     }
 
     /// Returns the queue in which `lane` waits, unless all waiters share one.
-    pub(super) fn queue(&self, lane: &LaneId) -> Option<Arc<Queue>> {
+    pub(in crate::worker) fn queue(&self, lane: &LaneId) -> Option<Arc<Queue>> {
         let mut queues = self.queues()?;
         let Queues { by_partition, prune_at, stored_requests } = &mut *queues;
         if by_partition.len() >= *prune_at {
@@ -110,7 +110,7 @@ impl FairSemaphore {
     }
 
     /// Takes a permit if that overtakes nobody.
-    pub(super) fn try_acquire(&self, queue: Option<&Arc<Queue>>) -> Option<FairPermit> {
+    pub(in crate::worker) fn try_acquire(&self, queue: Option<&Arc<Queue>>) -> Option<FairPermit> {
         if queue.is_some_and(|queue| queue.has_waiters()) {
             return None;
         }
@@ -120,7 +120,7 @@ impl FairSemaphore {
     }
 
     /// Waits in `queue` for a permit. Returns `None` if the semaphore is closed.
-    pub(super) async fn acquire(&self, queue: Option<Arc<Queue>>) -> Option<FairPermit> {
+    pub(in crate::worker) async fn acquire(&self, queue: Option<Arc<Queue>>) -> Option<FairPermit> {
         let Some(queue) = queue else {
             let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
             return Some(FairPermit { share: PartitionShare(None), permit });

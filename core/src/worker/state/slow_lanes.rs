@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use super::fair_semaphore::FairSemaphore;
-use super::ordering::LaneId;
+use super::lane_id::LaneId;
 use crate::worker::quota::{Amount, Scheduler};
 
 /// A lane is slow if the handlers of its last turn took this long on average.

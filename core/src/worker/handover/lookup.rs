@@ -15,20 +15,11 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use super::queue_store;
 use crate::cancellation::Stop;
 use crate::error::StoreError;
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
-
-impl InFlight {
-    /// Returns the hash of its key, if the store must be asked about that before it starts.
-    pub(super) fn order_to_look_up(&self) -> Option<u64> {
-        let handovers = self.shared.handovers_for(self).filter(|handovers| handovers.looks_up_keys)?;
-        let order = self.held_key().hash()?;
-        (self.handover.free_order != Some(order) && !handovers.held.contains(order)).then_some(order)
-    }
-}
+use crate::worker::state::Shared;
+use crate::worker::state::handovers::queue_store;
+use crate::worker::state::in_flight::InFlight;
 
 /// Holds the blocked keys of `deliveries`, and marks the messages of the others. It ends early if the head is closing.
 pub(super) async fn look_up(shared: &Shared, deliveries: &mut VecDeque<InFlight>) -> Result<(), StoreError> {

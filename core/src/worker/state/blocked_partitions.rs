@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::health::IssueKind;
 use crate::message::delivery::Position;
-use crate::worker::Shared;
+use crate::worker::state::Shared;
 
 /// A message counts as delayed once it has waited this long.
 pub(in crate::worker) const DELAYED_AFTER: Duration = Duration::from_secs(5);

@@ -6,6 +6,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::content::Content;
+use super::counters::FinalResult;
+use super::handovers::HandoverState;
+use super::ticket::KeyTicket;
+use super::wait_state::WaitState;
 use crate::activity::Wait;
 use crate::cancellation::Stop;
 use crate::claim::Stage;
@@ -19,13 +23,10 @@ use crate::flow::{LoadedMessage, Message};
 use crate::message::delivery::Position;
 use crate::store::queue::MAX_RUN;
 use crate::store::queued_entry::EntryKind;
-use crate::worker::input::erased::{AnyAck, ErasedIncoming};
-use crate::worker::input::source::{Assignment, ClaimWatch};
-use crate::worker::processing::key_gate::KeyTicket;
-use crate::worker::reports::summary::FinalResult;
-use crate::worker::stored::handover::HandoverState;
-use crate::worker::wait::WaitState;
-use crate::worker::{BatchLimits, Shared};
+use crate::worker::source::erased::{AnyAck, ErasedIncoming};
+use crate::worker::source::{Assignment, ClaimWatch};
+use crate::worker::state::BatchLimits;
+use crate::worker::state::Shared;
 
 /// How long a batch waits for the other entries that were taken from the store with its first.
 const RUN_LINGER: Duration = Duration::from_millis(10);
@@ -294,13 +295,6 @@ impl InFlight {
             });
         }
         returned
-    }
-}
-
-impl Shared {
-    pub(in crate::worker) fn record_settled(&self, result: FinalResult, received_at: Duration) {
-        self.counters.settle_seconds.record(self.flow.clock.monotonic().saturating_sub(received_at));
-        self.counters.record_result(result);
     }
 }
 

@@ -32,7 +32,7 @@ impl AwaitedClaims {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn record(&self, key: &DedupKey) {
+    pub(in crate::worker) fn record(&self, key: &DedupKey) {
         let mut claims = self.lock();
         if claims.len() < MAX_KEYS {
             claims.entry(key.clone()).or_default();

@@ -1,6 +1,8 @@
 //! The interface between an adapter and the worker: a [`Source`] yields deliveries, and an [`Ack`] settles each of
 //! them.
 
+pub(super) mod erased;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::source::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
+use super::{Ack, Assignment, ClaimWatch, Incoming, Refetch, Source};
 use crate::flow::Message;
 use crate::flow::disposition::{Later, Settled};
 use crate::message::delivery::Delivery;

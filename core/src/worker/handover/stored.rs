@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{Handovers, means_nothing_stored};
 use crate::error::StoreError;
 use crate::flow::claim::{Claimed, NoLease};
 use crate::flow::disposition::Later;
 use crate::flow::{Flow, Lease};
 use crate::queue_format::entry_id;
 use crate::store::queue::{EntryId, NoteRequest, UNTIL_OUTCOME};
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
+use crate::worker::state::Shared;
+use crate::worker::state::handovers::{Handovers, means_nothing_stored};
+use crate::worker::state::in_flight::InFlight;
 
 /// Releases the claims of those `items` that are stored, and makes them wait, so that [`hand_over`](super::hand_over)
 /// settles them. Only a claim that has found an earlier record costs a call to the store.

@@ -16,86 +16,40 @@
 //! Invariant: A message that a partition's previous owner stores late holds its key at the new owner.
 //! Tested by `redelivery_of_a_message_that_the_old_owner_stored_late_does_not_run`.
 
-mod awaited_claims;
 mod batch;
-mod calls;
-mod capacity;
 mod dead_letter;
 mod followers;
-mod held_keys;
-mod in_place;
 mod lookup;
+mod send;
 mod stored;
-mod unsynced;
+mod sync;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::awaited_claims::AwaitedClaims;
 pub(in crate::worker) use self::batch::hand_over_batch;
-use self::calls::Calls;
-pub(in crate::worker) use self::calls::MAX_CALL_LEN;
-use self::capacity::Capacity;
 pub(in crate::worker) use self::dead_letter::hold_key;
 pub(in crate::worker) use self::followers::hand_over_followers;
-use self::held_keys::HeldKeys;
 pub(in crate::worker) use self::lookup::{find_free_keys, mark_free_keys, orders_to_look_up};
 pub(in crate::worker) use self::stored::release_claims_of_stored;
-use self::unsynced::Unsynced;
-pub(in crate::worker) use self::unsynced::settle_after_syncs;
-use crate::error::{StoreError, StoreErrorKind};
+pub(in crate::worker) use self::sync::settle_after_syncs;
+use crate::flow::Order;
 use crate::flow::disposition::Later;
-use crate::flow::ordering::{HeldKey, OrderingKey};
-use crate::flow::outcome::retries::resolve::{AtBroker, Storing};
-use crate::flow::{Flow, Order};
+use crate::flow::outcome::retries::resolve::AtBroker;
 use crate::message::marks::store_settled_mark;
 use crate::queue_format::StoredDeadLetter;
-use crate::store::queue::{
-    AcceptRequest, Handover, HandoverKind, HandoverResponse, History, MAX_BYTES, QueueStore,
-};
-use crate::store::system_tables::is_consumer_queue;
-use crate::worker::intake::budget::Hold;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::reports::summary::FinalResult;
-use crate::worker::wait::Wait;
+use crate::store::queue::{AcceptRequest, Handover, HandoverKind, HandoverResponse, History, MAX_BYTES};
+use crate::worker::state::Shared;
+use crate::worker::state::counters::FinalResult;
+use crate::worker::state::handovers::Handovers;
+use crate::worker::state::handovers::capacity::Capacity;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::wait_state::Wait;
+use crate::worker::wait::in_place::{Obstacle, RETRY_AFTER};
 use crate::worker::wait::location::{self, WaitLocation};
-use crate::worker::{Lanes, Shared};
 
-/// How soon a handover is tried again after an error, and while the queue is full.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-const RETRY_AFTER_FULL: Duration = Duration::from_secs(5);
 /// A first delay that is longer than this was probably requested by the handler.
 const MAX_FIRST_DELAY: Duration = Duration::from_secs(5);
-
-/// The state that all handovers of a worker share.
-pub(in crate::worker) struct Handovers {
-    has_durable_retries: bool,
-    holds_keys: bool,
-    storing: Storing,
-    is_strict: bool,
-    /// Whether a [`lookup`] for each message replaces the load of all held keys for each assignment.
-    looks_up_keys: bool,
-    pub(in crate::worker) held: HeldKeys,
-    pub(in crate::worker) capacity: Capacity,
-    pub(in crate::worker) awaited_claims: AwaitedClaims,
-    calls: Calls,
-    unsynced: Unsynced,
-}
-
-/// The handover of one delivery.
-#[derive(Default)]
-pub(in crate::worker) struct HandoverState {
-    /// Whether the store has an entry for the message. `None` if that is unknown.
-    pub(in crate::worker) is_stored: Option<bool>,
-    /// Set once the message was found unfinished and without an entry, so that its later claims need not ask again.
-    was_only_in_broker: bool,
-    /// Set for a follower that the store did not take, until a claim has found out why.
-    pub(in crate::worker) was_refused: bool,
-    /// The order hash that a [`lookup`] for this delivery has found not to be blocked.
-    free_order: Option<u64>,
-    history: Option<Box<History>>,
-    issue: Option<Hold>,
-}
 
 /// Shows that the store has the entry of a message, so that its delivery may be settled.
 pub(in crate::worker) struct Stored(FinalResult);
@@ -116,77 +70,7 @@ impl Stored {
     }
 }
 
-/// Why a message must wait in place.
-enum Obstacle {
-    /// It can never be stored, for this reason.
-    Unstorable(&'static str),
-    /// Its next turn loads it.
-    NotLoaded,
-    Full(String),
-    Store(StoreError),
-}
-
 impl Handovers {
-    /// Returns `None` if the worker neither stores a broker's messages nor waits for stored ones.
-    pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes) -> Option<Self> {
-        let retries = flow.retries.durable;
-        let holds_keys = flow.order_rule.holds_keys(lanes);
-        let is_needed = (retries.is_some() || holds_keys) && queue_store(flow).is_ok();
-        (is_needed && is_consumer_queue(&flow.queue)).then(|| Self {
-            has_durable_retries: retries.is_some(),
-            holds_keys,
-            storing: flow.retries.storing(),
-            is_strict: flow.retries.is_strict,
-            looks_up_keys: flow.is_own_loop && flow.retries.waits_in_store(),
-            held: HeldKeys::default(),
-            capacity: Capacity::new(flow, retries.and_then(|retries| retries.limit)),
-            awaited_claims: AwaitedClaims::default(),
-            calls: Calls::default(),
-            unsynced: Unsynced::default(),
-        })
-    }
-
-    /// Returns whether the store may have messages that a delivery must follow, or is a duplicate of.
-    fn may_have_stored(&self) -> bool {
-        self.has_durable_retries || !self.held.is_empty()
-    }
-
-    const fn holds_whole_queue(&self, order: OrderingKey) -> bool {
-        self.is_strict && matches!(order.held, HeldKey::Shared(_))
-    }
-
-    /// Returns whether an earlier message that one with this `order` must follow may be waiting in the store.
-    fn is_held(&self, order: OrderingKey) -> bool {
-        order.held.hash().is_some_and(|hash| self.held.contains(hash)) || self.is_held_by_other_key(order)
-    }
-
-    /// Returns whether a deployment without the strict order has left the message's own key held.
-    fn is_held_by_other_key(&self, order: OrderingKey) -> bool {
-        self.holds_whole_queue(order) && order.carried.is_some_and(|hash| self.held.contains(hash))
-    }
-
-    /// Returns whether `item` moves into the store if it must wait.
-    fn stores(&self, item: &InFlight) -> bool {
-        self.storing == Storing::Always
-            || (item.is_near_limit() && self.stores_near_limit(item.message.order()))
-    }
-
-    fn stores_near_limit(&self, order: OrderingKey) -> bool {
-        match self.storing {
-            Storing::Always => true,
-            Storing::NearLimit if self.is_strict => {
-                self.holds_whole_queue(order) && !self.is_held_by_other_key(order)
-            }
-            Storing::NearLimit => true,
-            Storing::Never => false,
-        }
-    }
-
-    /// Returns whether a message with this `order` moves into the store before it runs, if it is near its limit.
-    pub(in crate::worker) fn stores_on_arrival(&self, order: OrderingKey) -> bool {
-        order.held != HeldKey::None && self.stores_near_limit(order) && self.capacity.check().is_ok()
-    }
-
     /// Returns the request that stores `item` as a follower.
     fn request(&self, item: &InFlight) -> Result<Handover, Obstacle> {
         if !self.stores(item) && item.is_follower() {
@@ -243,19 +127,6 @@ impl Handovers {
             delay: Duration::ZERO,
             history: History::default(),
         })
-    }
-}
-
-impl Shared {
-    /// Returns the worker's handovers if they apply to `item` now.
-    pub(in crate::worker) fn handovers_for(&self, item: &InFlight) -> Option<&Handovers> {
-        self.held_keys_for(item).filter(|handovers| handovers.may_have_stored())
-    }
-
-    /// Like [`handovers_for`](Self::handovers_for), but also before the held keys are known. Stored messages run only
-    /// under `Enforce`.
-    fn held_keys_for(&self, item: &InFlight) -> Option<&Handovers> {
-        self.handover.as_ref().filter(|_| !item.message.is_queued() && self.flow.mode.get().is_enforced())
     }
 }
 
@@ -332,30 +203,4 @@ async fn store(
     // Without an entry, the next claim finds out what has happened to the message.
     let stored = responses.into_iter().find_map(Stored::from_response);
     stored.ok_or(Wait::Later { why: Later::InProgress, retry_after: RETRY_AFTER })
-}
-
-impl InFlight {
-    /// Returns whether a handover is likely to succeed.
-    pub(in crate::worker) fn may_move_into_store(&self) -> bool {
-        self.shared.handovers_for(self).is_some_and(|handovers| {
-            handovers.stores(self) && self.can_hand_over() && handovers.capacity.check().is_ok()
-        })
-    }
-
-    fn is_near_limit(&self) -> bool {
-        self.content.loaded().is_some_and(|delivery| delivery.marks().is_near_limit)
-    }
-
-    fn can_hand_over(&self) -> bool {
-        self.ack.as_ref().is_some_and(|ack| ack.supports_handover())
-    }
-}
-
-/// A worker whose messages stay at the broker needs no privileges on the queue. Without them, it has stored nothing.
-fn means_nothing_stored(flow: &Flow, error: &StoreError) -> bool {
-    !flow.retries.waits_in_store() && error.kind() == StoreErrorKind::Misuse
-}
-
-fn queue_store(flow: &Flow) -> Result<&dyn QueueStore, StoreError> {
-    flow.client.store.queue().ok_or_else(crate::store::no_queue_error)
 }

@@ -6,7 +6,7 @@ use futures_util::future::{MaybeDone, maybe_done};
 use crate::clock::Timestamp;
 use crate::flow::Flow;
 use crate::message::delivery::{Delivery, Position};
-use crate::worker::input::source::Refetch;
+use crate::worker::source::Refetch;
 
 /// Only loaded content can be claimed, run or stored.
 pub(in crate::worker) enum Content {

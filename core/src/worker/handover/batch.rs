@@ -2,9 +2,9 @@
 
 use super::Stored;
 use crate::flow::disposition::Later;
-use crate::worker::Shared;
 use crate::worker::exit::Exit;
-use crate::worker::intake::in_flight::InFlight;
+use crate::worker::state::Shared;
+use crate::worker::state::in_flight::InFlight;
 
 /// Stores the first of the `waiting` messages, up to one that needs a [handover](super::hand_over) of its own. Returns
 /// `None` for each one that the store did not take.

@@ -4,49 +4,17 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use super::calls::MAX_CALL_LEN;
+use super::Stored;
 use super::lookup::look_up;
-use super::{Handovers, Obstacle, RETRY_AFTER_FULL, Stored};
 use crate::flow::disposition::{Later, Unsettled};
 use crate::store::queue::{Handover, HandoverKind, HandoverResponse};
-use crate::worker::Shared;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::next_step::{KeyState, Step};
-use crate::worker::wait::Wait;
-
-impl InFlight {
-    /// Returns what is known about its key, if the held keys of its assignment are loaded.
-    pub(in crate::worker) fn key_state(&self) -> KeyState {
-        let handovers = self.shared.handovers_for(self).filter(|handovers| !handovers.held.is_empty());
-        if handovers.is_some_and(|handovers| handovers.is_held(self.message.order())) {
-            KeyState::Held
-        } else if self.order_to_look_up().is_some() {
-            KeyState::NotLookedUp
-        } else {
-            KeyState::Free
-        }
-    }
-
-    /// Returns whether an earlier message of its key may be waiting in the store.
-    pub(super) fn is_follower(&self) -> bool {
-        self.key_state() == KeyState::Held && self.message.dedup_key().is_some()
-    }
-
-    /// Returns whether it is ordered and near its delivery limit, so that it moves into the store before it runs.
-    pub(in crate::worker) fn must_leave_broker(&self) -> bool {
-        let stores_it = |handovers: &Handovers| handovers.stores_on_arrival(self.message.order());
-        self.is_near_limit() && self.shared.handovers_for(self).is_some_and(stores_it) && self.can_hand_over()
-    }
-
-    /// Returns whether the held keys of its assignment have yet to be loaded.
-    pub(in crate::worker) fn lacks_held_keys(&self) -> bool {
-        self.shared.held_keys_for(self).is_some_and(|handovers| {
-            handovers.holds_keys
-                && !handovers.looks_up_keys
-                && !handovers.held.are_loaded(&self.assignment, self.position())
-        })
-    }
-}
+use crate::worker::next_step::Step;
+use crate::worker::state::Shared;
+use crate::worker::state::handovers::Handovers;
+use crate::worker::state::handovers::calls::MAX_CALL_LEN;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::wait_state::Wait;
+use crate::worker::wait::in_place::{Obstacle, RETRY_AFTER_FULL};
 
 /// Loads the held keys if necessary, and then stores and settles the followers in `deliveries`, in one call. Returns why
 /// the head must wait, if it must.

@@ -2,20 +2,33 @@
 
 use std::time::Duration;
 
-use super::{Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
+use crate::error::StoreError;
 use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::outcome::retries::resolve::AtBroker;
 use crate::health::IssueText;
 use crate::operator::queues::shell_word;
-use crate::worker::intake::budget::BlockCause;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::wait::Wait;
+use crate::worker::state::budget::BlockCause;
+use crate::worker::state::in_flight::InFlight;
+use crate::worker::state::wait_state::Wait;
 
+/// How soon a handover is tried again after an error, and while the queue is full.
+pub(in crate::worker) const RETRY_AFTER: Duration = Duration::from_secs(1);
+pub(in crate::worker) const RETRY_AFTER_FULL: Duration = Duration::from_secs(5);
 /// How long a message may wait in place before that is a health issue.
 const REPORT_AFTER: Duration = Duration::from_secs(30);
 
+/// Why a message must wait in place.
+pub(in crate::worker) enum Obstacle {
+    /// It can never be stored, for this reason.
+    Unstorable(&'static str),
+    /// Its next turn loads it.
+    NotLoaded,
+    Full(String),
+    Store(StoreError),
+}
+
 impl Obstacle {
-    pub(super) const fn at_broker(cause: AtBroker) -> Self {
+    pub(in crate::worker) const fn at_broker(cause: AtBroker) -> Self {
         Self::Unstorable(match cause {
             AtBroker::StrictOrder => {
                 "its partition or queue has a strict order (with `order_by_key()` instead, a message delays only its own \
@@ -41,7 +54,12 @@ impl Obstacle {
 
 impl InFlight {
     /// Reports `obstacle`, and returns a wait that ends after `due_in`, or when the handover is worth another try.
-    pub(super) fn wait_in_place(&mut self, obstacle: Obstacle, why: Later, due_in: Duration) -> Wait {
+    pub(in crate::worker) fn wait_in_place(
+        &mut self,
+        obstacle: Obstacle,
+        why: Later,
+        due_in: Duration,
+    ) -> Wait {
         let position = self.position();
         let (retry_after, reason) = match obstacle {
             Obstacle::Store(error) if error.is_fatal() => {
@@ -67,7 +85,7 @@ impl InFlight {
     }
 
     /// Reports the retry of a lane's head if the store has no queue, so that no handover has done that.
-    pub(in crate::worker) fn report_retry_without_handover(&mut self, due_in: Duration) {
+    pub(super) fn report_retry_without_handover(&mut self, due_in: Duration) {
         let retries = &self.shared.flow.retries;
         if self.shared.handover.is_none() && retries.durable.is_some() && !self.message.is_queued() {
             let obstacle = Obstacle::at_broker(retries.at_broker);

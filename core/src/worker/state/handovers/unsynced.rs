@@ -1,52 +1,30 @@
-//! Delays the acknowledgements of stored messages, if the store can confirm a write before its sync has finished. Redis
-//! with `appendfsync everysec` does that.
-//!
-//! Only the ack waits. The message's lane, its key and its share of the budget are free for other messages.
-//!
-//! The wait protects a message only if the server has survived it. So the store is called once more afterwards, and if
-//! it has reconnected since a handover, that handover is repeated, and the acks wait again.
-//!
-//! Invariant: A stored message is settled no sooner than [`SYNC_TIME`] after its write.
-//! Tested by `stored_message_is_settled_two_seconds_later_and_delays_no_other`.
-//!
-//! Invariant: A message whose write the server loses meanwhile is stored again.
-//! Tested by `message_that_a_crash_of_the_server_loses_is_stored_again_before_its_ack`.
-//!
-//! Invariant: A rejected message whose dead letter the server loses meanwhile runs again.
-//! Tested by `rejected_message_runs_again_only_if_a_crash_of_the_server_loses_its_failure`.
+//! The writes that may not be on disk yet, and the acks that wait for them. `handover/sync.rs` has the rules.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::stored::is_stored;
-use super::{Handovers, RETRY_AFTER};
-use crate::cancellation::Stop;
-use crate::error::StoreError;
+use super::Handovers;
 use crate::flow::Flow;
-use crate::flow::disposition::{Settled, Unsettled};
-use crate::health::IssueText;
+use crate::flow::disposition::Settled;
 use crate::message::delivery::Position;
 use crate::process_state::SYNC_TIME;
 use crate::store::queue::{EntryId, Handover, HandoverKind, HandoverResponse, History};
 use crate::unwind::caught_at;
-use crate::worker::Shared;
-use crate::worker::input::erased::AnyAck;
-use crate::worker::intake::budget::BlockCause;
-use crate::worker::intake::in_flight::InFlight;
-use crate::worker::reports::summary::FinalResult;
+use crate::worker::source::erased::AnyAck;
+use crate::worker::state::Shared;
+use crate::worker::state::counters::FinalResult;
+use crate::worker::state::in_flight::InFlight;
 
 /// The handovers that may not be on disk yet, and the acks that wait for them. The number of unsettled deliveries that
 /// the source allows limits both.
 #[derive(Default)]
-pub(super) struct Unsynced {
+pub(in crate::worker) struct Unsynced {
     state: Mutex<State>,
-    added: Notify,
+    pub(in crate::worker) added: Notify,
     settled: Notify,
 }
 
@@ -59,9 +37,9 @@ struct State {
 }
 
 /// The requests of one [`Handovers::send`].
-pub(super) struct Write {
-    requests: Vec<Handover>,
-    holds_keys: bool,
+pub(in crate::worker) struct Write {
+    pub(in crate::worker) requests: Vec<Handover>,
+    pub(in crate::worker) holds_keys: bool,
     /// The store's count of connections before the call.
     connections: u64,
     due_at: Duration,
@@ -78,15 +56,9 @@ struct DelayedAck {
     due_at: Duration,
 }
 
-/// Why the acks that are due must wait longer.
-enum Unconfirmed {
-    Store(StoreError),
-    Busy,
-}
-
 impl Write {
     /// Returns `None` unless the store syncs late.
-    pub(super) fn begin(flow: &Flow, requests: &[Handover], holds_keys: bool) -> Option<Self> {
+    pub(in crate::worker) fn begin(flow: &Flow, requests: &[Handover], holds_keys: bool) -> Option<Self> {
         let local = flow.client.store.local();
         local.syncs_late().then(|| Self {
             requests: requests.to_vec(),
@@ -97,7 +69,11 @@ impl Write {
     }
 
     /// Retains the requests whose responses are `wanted`. A response that is missing is `None`.
-    fn retain(&mut self, responses: &[HandoverResponse], wanted: fn(Option<&HandoverResponse>) -> bool) {
+    pub(in crate::worker) fn retain(
+        &mut self,
+        responses: &[HandoverResponse],
+        wanted: fn(Option<&HandoverResponse>) -> bool,
+    ) {
         let mut responses = responses.iter();
         self.requests.retain(|_| wanted(responses.next()));
     }
@@ -119,7 +95,7 @@ const fn has_entry(response: Option<&HandoverResponse>) -> bool {
     matches!(response, Some(HandoverResponse::Stored | HandoverResponse::Known))
 }
 
-const fn needs_another_try(response: Option<&HandoverResponse>) -> bool {
+pub(in crate::worker) const fn needs_another_try(response: Option<&HandoverResponse>) -> bool {
     !has_entry(response) && !matches!(response, Some(HandoverResponse::Finished))
 }
 
@@ -143,7 +119,7 @@ impl Unsynced {
     }
 
     /// Records the requests of `write` that the store has taken.
-    pub(super) fn record(&self, flow: &Flow, mut write: Write, responses: &[HandoverResponse]) {
+    pub(in crate::worker) fn record(&self, flow: &Flow, mut write: Write, responses: &[HandoverResponse]) {
         write.retain(responses, has_entry);
         if write.requests.is_empty() {
             return;
@@ -154,20 +130,20 @@ impl Unsynced {
         self.added.notify_one();
     }
 
-    fn next_due_at(&self) -> Option<Duration> {
+    pub(in crate::worker) fn next_due_at(&self) -> Option<Duration> {
         let state = self.lock();
         let write = state.writes.front().map(|write| write.due_at);
         write.into_iter().chain(state.acks.front().map(|ack| ack.due_at)).min()
     }
 
-    fn first_due_entry(&self, now: Duration) -> Option<EntryId> {
+    pub(in crate::worker) fn first_due_entry(&self, now: Duration) -> Option<EntryId> {
         let state = self.lock();
         let write = state.writes.front().filter(|write| write.due_at <= now)?;
         Some(write.requests.first()?.request.entry.id)
     }
 
     /// Removes the writes that were sent before the store had this many `connections`.
-    fn take_doubtful(&self, connections: u64) -> Vec<Write> {
+    pub(in crate::worker) fn take_doubtful(&self, connections: u64) -> Vec<Write> {
         let mut state = self.lock();
         let writes = std::mem::take(&mut state.writes).into_iter();
         let (doubtful, current): (Vec<_>, Vec<_>) =
@@ -177,7 +153,7 @@ impl Unsynced {
     }
 
     /// Makes all acks wait for the writes that have just been repeated, and for the `unfinished` ones.
-    fn restart(&self, now: Duration, unfinished: Vec<Write>) {
+    pub(in crate::worker) fn restart(&self, now: Duration, unfinished: Vec<Write>) {
         let mut state = self.lock();
         for ack in &mut state.acks {
             ack.due_at = now + SYNC_TIME;
@@ -187,7 +163,7 @@ impl Unsynced {
         }
     }
 
-    fn settle_due(&self, shared: &Shared, now: Duration) {
+    pub(in crate::worker) fn settle_due(&self, shared: &Shared, now: Duration) {
         let mut state = self.lock();
         state.writes.retain(|write| write.due_at > now);
         let count = state.acks.partition_point(|ack| ack.due_at <= now);
@@ -200,12 +176,26 @@ impl Unsynced {
     }
 
     /// Leaves all messages to be redelivered, including those that are stored from now on.
-    fn end(&self, shared: &Shared) {
+    pub(in crate::worker) fn end(&self, shared: &Shared) {
         let ended = std::mem::replace(&mut *self.lock(), State { has_ended: true, ..State::default() });
         for _ in ended.acks {
             shared.counters.record_result(FinalResult::Unsettled);
         }
         self.settled.notify_one();
+    }
+}
+
+impl Shared {
+    /// Returns the number of stored messages whose acks wait.
+    pub(in crate::worker) fn delayed_acks(&self) -> usize {
+        self.handover.as_ref().map_or(0, |handovers| handovers.unsynced.lock().acks.len())
+    }
+
+    /// Waits until no ack waits any more. This is for one caller at a time.
+    pub(in crate::worker) async fn wait_for_delayed_acks(&self) {
+        while let Some(handovers) = self.handover.as_ref().filter(|_| self.delayed_acks() > 0) {
+            handovers.unsynced.settled.notified().await;
+        }
     }
 }
 
@@ -233,95 +223,4 @@ impl InFlight {
         });
         unsynced.added.notify_one();
     }
-}
-
-impl Shared {
-    /// Returns the number of stored messages whose acks wait.
-    pub(in crate::worker) fn delayed_acks(&self) -> usize {
-        self.handover.as_ref().map_or(0, |handovers| handovers.unsynced.lock().acks.len())
-    }
-
-    /// Waits until no ack waits any more. This is for one caller at a time.
-    pub(in crate::worker) async fn wait_for_delayed_acks(&self) {
-        while let Some(handovers) = self.handover.as_ref().filter(|_| self.delayed_acks() > 0) {
-            handovers.unsynced.settled.notified().await;
-        }
-    }
-}
-
-/// Settles the delayed acks, until it is dropped or the worker cancels its work.
-pub(in crate::worker) async fn settle_after_syncs(shared: &Shared) -> Infallible {
-    if let Some(handovers) = &shared.handover {
-        let _end = scopeguard::guard(&handovers.unsynced, |unsynced| unsynced.end(shared));
-        tokio::select! {
-            biased;
-            () = shared.cancelled.raised() => {}
-            error = run(shared, handovers) => shared.fail(Unsettled::Store(error)),
-        }
-    }
-    std::future::pending().await
-}
-
-/// Returns only with a fatal error.
-async fn run(shared: &Shared, handovers: &Handovers) -> StoreError {
-    let clock = &shared.flow.clock;
-    let unsynced = &handovers.unsynced;
-    let mut issue = None;
-    loop {
-        let Some(due_at) = unsynced.next_due_at() else {
-            unsynced.added.notified().await;
-            continue;
-        };
-        clock.sleep(due_at.saturating_sub(clock.monotonic())).await;
-        let now = clock.monotonic();
-        let reason = IssueText::from("stored messages are not acknowledged yet, because ");
-        let reason = match confirm(&shared.flow, handovers, now).await {
-            Ok(()) => {
-                drop(issue.take());
-                unsynced.settle_due(shared, now);
-                continue;
-            }
-            Err(Unconfirmed::Store(error)) if error.is_fatal() => return error,
-            Err(Unconfirmed::Store(error)) => {
-                reason.then("the store can't confirm their writes: ").then(&error)
-            }
-            Err(Unconfirmed::Busy) => {
-                reason.then("the store has lost their writes, and their IDs are still claimed")
-            }
-        };
-        issue = Some(shared.budget.hold(BlockCause::Handover).with_reason(reason));
-        clock.sleep(RETRY_AFTER).await;
-    }
-}
-
-/// Makes sure that the writes that are due `now` are on disk, or else repeats them.
-async fn confirm(flow: &Flow, handovers: &Handovers, now: Duration) -> Result<(), Unconfirmed> {
-    let unsynced = &handovers.unsynced;
-    let Some(id) = unsynced.first_due_entry(now) else { return Ok(()) };
-    // The entry may have finished already. The call only makes the store notice a lost connection.
-    is_stored(flow, id).await.map_err(Unconfirmed::Store)?;
-    let doubtful = unsynced.take_doubtful(flow.client.store.local().connections());
-    if doubtful.is_empty() {
-        return Ok(());
-    }
-    let never = CancellationToken::new();
-    let mut calls = Vec::new();
-    for write in &doubtful {
-        calls.push(handovers.send(flow, write.requests.clone(), write.holds_keys, Stop(&never, None)));
-    }
-    let results = join_all(calls).await;
-    let mut unfinished = Vec::new();
-    let mut cause = Unconfirmed::Busy;
-    for (mut write, result) in doubtful.into_iter().zip(results) {
-        match result {
-            Ok(responses) => write.retain(&responses, needs_another_try),
-            Err(error) => cause = Unconfirmed::Store(error),
-        }
-        if !write.requests.is_empty() {
-            unfinished.push(write);
-        }
-    }
-    let result = if unfinished.is_empty() { Ok(()) } else { Err(cause) };
-    unsynced.restart(flow.clock.monotonic(), unfinished);
-    result
 }

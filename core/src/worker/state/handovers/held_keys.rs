@@ -1,7 +1,7 @@
 //! The worker's cache of the ordering keys that have a message waiting in the store.
 //!
 //! It must contain every such key of the worker's partitions. It may contain others, because the store refuses a
-//! [follower](super::followers) whose key is not blocked.
+//! follower whose key is not blocked.
 //!
 //! The worker adds the keys that it blocks itself. The keys that a partition's previous owner has left come from a
 //! *load*, which reads all blocked keys from the store. Loads run one at a time, and are numbered. Each key carries the
@@ -17,7 +17,7 @@ use super::{means_nothing_stored, queue_store};
 use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::message::delivery::Position;
-use crate::worker::Assignment;
+use crate::worker::source::Assignment;
 
 const PAGE_LEN: usize = 10_000;
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -58,11 +58,11 @@ fn is_active(assignment: &Assignment) -> bool {
 }
 
 impl HeldKeys {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::worker) fn is_empty(&self) -> bool {
         self.len.load(Ordering::Acquire) == 0
     }
 
-    pub(super) fn contains(&self, order: u64) -> bool {
+    pub(in crate::worker) fn contains(&self, order: u64) -> bool {
         lock(&self.orders).contains_key(&order)
     }
 
@@ -70,7 +70,7 @@ impl HeldKeys {
         self.change(|orders| _ = orders.insert(order, self.started_loads.load(Ordering::SeqCst)));
     }
 
-    pub(super) fn release(&self, order: u64) {
+    pub(in crate::worker) fn release(&self, order: u64) {
         self.change(|orders| _ = orders.remove(&order));
     }
 
@@ -81,7 +81,7 @@ impl HeldKeys {
     }
 
     /// Returns whether the keys were loaded since this worker got the partition of `position`.
-    pub(super) fn are_loaded(&self, assignment: &Assignment, position: &Position) -> bool {
+    pub(in crate::worker) fn are_loaded(&self, assignment: &Assignment, position: &Position) -> bool {
         let known = lock(&self.assignments);
         if known.iter().any(|(earlier, _)| earlier.closing == assignment.closing) {
             return true;
@@ -93,7 +93,7 @@ impl HeldKeys {
     }
 
     /// Loads the keys that the previous owner of a partition has left.
-    pub(super) async fn load(
+    pub(in crate::worker) async fn load(
         &self,
         flow: &Flow,
         assignment: &Assignment,
@@ -110,11 +110,11 @@ impl HeldKeys {
     }
 
     /// Grows with the number of keys, so that reloading reads at most 1,000 of them a second.
-    pub(super) fn reload_interval(&self) -> Duration {
+    pub(in crate::worker) fn reload_interval(&self) -> Duration {
         Duration::from_millis(self.len.load(Ordering::Relaxed) as u64).max(MIN_RELOAD_INTERVAL)
     }
 
-    pub(super) async fn reload(&self, flow: &Flow) -> Result<(), StoreError> {
+    pub(in crate::worker) async fn reload(&self, flow: &Flow) -> Result<(), StoreError> {
         self.load_unless(flow, || false, || {}).await
     }
 
