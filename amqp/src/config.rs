@@ -77,19 +77,17 @@ pub(crate) struct Limits {
     pub(crate) consumer_timeout: Duration,
 }
 
-/// The source of a message's ordering key, for a worker that preserves order by key ([`Lanes::Key`]).
+/// The source of a message's ordering key, for a worker that calls
+/// [`order_by_key`](einmal::worker::WorkerBuilder::order_by_key).
 ///
 /// ```
-/// use einmal::worker::Lanes;
 /// use einmal_amqp::{AmqpConfig, AmqpWorker, OrderKey};
 ///
 /// let by_account = OrderKey::Header("account".into());
 /// let config = AmqpConfig::builder("amqp://localhost", "payments").order_key(by_account).build()?;
-/// let builder = AmqpWorker::builder(config).lanes(Lanes::Key);
+/// let builder = AmqpWorker::builder(config).order_by_key();
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-///
-/// [`Lanes::Key`]: einmal::worker::Lanes::Key
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderKey {

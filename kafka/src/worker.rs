@@ -48,13 +48,12 @@ pub enum KafkaWorkerError {
 ///
 /// ```no_run
 /// use einmal::SledStore;
-/// use einmal::worker::Lanes;
 /// use einmal_kafka::{KafkaConfig, KafkaWorker};
 /// use tokio_util::sync::CancellationToken;
 ///
 /// # async fn handle(_: einmal::Context) -> Result<(), einmal::Failure> { Ok(()) }
 /// async fn consume(config: KafkaConfig, store: SledStore, shutdown: CancellationToken) -> anyhow::Result<()> {
-///     let worker = KafkaWorker::builder(config).lanes(Lanes::Key).store_dead_letters().build(store, handle)?;
+///     let worker = KafkaWorker::builder(config).order_by_key().store_dead_letters().build(store, handle)?;
 ///     worker.run(shutdown).await?;
 ///     Ok(())
 /// }

@@ -24,7 +24,8 @@ pub(crate) struct BrokerArgs {
     /// The queue. Its name is also the deduplication scope.
     #[arg(long, env = "EINMAL_QUEUE", default_value = "payments")]
     queue: String,
-    /// The dead-letter queue. The default is the queue's name followed by `.dead-letter`.
+    /// The dead-letter queue. The default is the queue's name followed by `.dead-letter`. The store keeps a copy of
+    /// each dead letter, for the `einmal` command.
     #[arg(long, env = "EINMAL_DEAD_LETTERS", value_name = "QUEUE")]
     dead_letters: Option<String>,
     /// Declare the queue and its dead-letter and delay queues with this type, if they do not exist.

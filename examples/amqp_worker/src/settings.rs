@@ -3,7 +3,7 @@
 use anyhow::Result;
 use clap::ValueEnum;
 use clap::builder::NonEmptyStringValueParser;
-use einmal::worker::{Lanes, WorkerConfig};
+use einmal::worker::{DurableRetries, Lanes, WorkerConfig};
 use einmal::{IdSource, Identify};
 use einmal_amqp::{AmqpConfig, AmqpWorker, OrderKey};
 use example_worker_common::settings::{Storage, WorkerArgs};
@@ -48,18 +48,21 @@ impl Args {
 
     pub(crate) fn worker(&self, config: AmqpConfig, storage: Storage) -> Result<AmqpWorker> {
         let Storage { store, ledger } = storage;
-        let lanes = match self.lanes {
-            LanesArg::Queue => Lanes::Partition,
-            LanesArg::Key => Lanes::Key,
-            LanesArg::None => Lanes::None,
-        };
         let id_header = IdSource::header(self.id_header.as_str());
         let builder = AmqpWorker::builder(config)
             .identify(Identify::new([id_header, IdSource::json_pointer("/id")]))
             .policy(self.common.policy()?)
-            .worker(WorkerConfig { lanes, drain: self.common.drain, ..WorkerConfig::default() })
-            .dead_letters(Some(self.broker.dead_letters()));
-        let builder = if lanes == Lanes::Partition { builder.strict_partition_order() } else { builder };
+            .worker(WorkerConfig { drain: self.common.drain, ..WorkerConfig::default() })
+            .dead_letters(Some(self.broker.dead_letters()))
+            .store_dead_letters();
+        let builder = match self.lanes {
+            LanesArg::Queue => builder.strict_partition_order(),
+            // An account's later payments don't depend on one that was rejected, so they need not wait for an operator.
+            LanesArg::Key => {
+                builder.order_by_key().durable_retries(DurableRetries::default().dead_letter_holds_key(false))
+            }
+            LanesArg::None => builder.lanes(Lanes::None),
+        };
         Ok(match self.common.inbox {
             true => builder.build_in_tx(store, self.common.book_in_tx())?,
             false => builder.build(store, self.common.book(ledger))?,

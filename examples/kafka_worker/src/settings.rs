@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::ValueEnum;
 use clap::builder::NonEmptyStringValueParser;
-use einmal::worker::{Lanes, WorkerConfig};
+use einmal::worker::{DurableRetries, Lanes, WorkerConfig};
 use einmal::{IdSource, Identify};
 use einmal_kafka::{DeadLetterTopic, KafkaConfig, KafkaWorker};
 use example_worker_common::settings::{Storage, WorkerArgs};
@@ -22,7 +22,8 @@ pub(crate) struct Args {
     /// The consumer group. It is also the deduplication scope, so other groups book the same payments independently.
     #[arg(long, env = "EINMAL_GROUP", default_value = "payments-worker")]
     group: String,
-    /// The dead-letter topic, which must exist. The default is the topic's name followed by `.dead-letter`.
+    /// The dead-letter topic, which must exist. The default is the topic's name followed by `.dead-letter`. The store
+    /// keeps a copy of each dead letter, for the `einmal` command.
     #[arg(long, env = "EINMAL_DEAD_LETTERS", value_name = "TOPIC")]
     dead_letters: Option<String>,
     /// The header that carries the message ID. If it is missing, the field `id` of the JSON payload is used.
@@ -58,19 +59,23 @@ impl Args {
 
     pub(crate) fn worker(&self, config: KafkaConfig, storage: Storage) -> Result<KafkaWorker> {
         let Storage { store, ledger } = storage;
-        let lanes = match self.lanes {
-            LanesArg::Partition => Lanes::Partition,
-            LanesArg::Key => Lanes::Key,
-            LanesArg::None => Lanes::None,
-        };
         let dead_letters =
             self.dead_letters.clone().map_or_else(DeadLetterTopic::default, DeadLetterTopic::Fixed);
         let id_header = IdSource::header(self.id_header.as_str());
         let builder = KafkaWorker::builder(config)
             .identify(Identify::new([id_header, IdSource::json_pointer("/id")]))
             .policy(self.common.policy()?)
-            .worker(WorkerConfig { lanes, drain: self.common.drain, ..WorkerConfig::default() })
-            .dead_letters(Some(dead_letters));
+            .worker(WorkerConfig { drain: self.common.drain, ..WorkerConfig::default() })
+            .dead_letters(Some(dead_letters))
+            .store_dead_letters();
+        let builder = match self.lanes {
+            LanesArg::Partition => builder.lanes(Lanes::Partition),
+            // An account's later payments don't depend on one that was rejected, so they need not wait for an operator.
+            LanesArg::Key => {
+                builder.order_by_key().durable_retries(DurableRetries::default().dead_letter_holds_key(false))
+            }
+            LanesArg::None => builder.lanes(Lanes::None),
+        };
         Ok(match self.common.inbox {
             true => builder.build_in_tx(store, self.common.book_in_tx())?,
             false => builder.build(store, self.common.book(ledger))?,

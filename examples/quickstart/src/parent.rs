@@ -24,7 +24,7 @@ use crate::plan::{PARTITIONS, Plan};
 use crate::report::Report;
 use crate::status::{LatestStatus, Status};
 use crate::work_dir::WorkDir;
-use crate::worker::{DEAD_LETTERS, GROUP, ID_HEADER, TOPIC};
+use crate::worker::{GROUP, ID_HEADER, TOPIC};
 
 /// With fewer messages, a worker could finish before it is killed.
 const MESSAGES_PER_START: usize = 2000;
@@ -54,11 +54,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         work_dir.path.display()
     );
     let cluster = MockCluster::new(1).context("could not start the mock cluster")?;
-    for topic in [TOPIC, DEAD_LETTERS] {
-        cluster
-            .create_topic(topic, PARTITIONS, 1)
-            .with_context(|| format!("could not create topic {topic}"))?;
-    }
+    cluster.create_topic(TOPIC, PARTITIONS, 1).with_context(|| format!("could not create topic {TOPIC}"))?;
     let brokers = cluster.bootstrap_servers();
     produce(&brokers, &plan)?;
     interrupt.check()?;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
-use einmal::worker::{Lanes, Summary, WorkerConfig};
+use einmal::worker::Summary;
 use einmal::{Context, Failure, IdSource, Identify, Reply, SledConfig, SledStore, SledTx, TxHandler};
 use einmal_kafka::{KafkaConfig, KafkaWorker};
 use rdkafka::ClientConfig;
@@ -22,7 +22,6 @@ use crate::plan::Payment;
 use crate::status::Status;
 
 pub(crate) const TOPIC: &str = "payments";
-pub(crate) const DEAD_LETTERS: &str = "payments.dead-letter";
 pub(crate) const GROUP: &str = "ledger";
 pub(crate) const ID_HEADER: &str = "event-id";
 
@@ -71,7 +70,9 @@ async fn work(brokers: &str, directory: &Path) -> Result<()> {
     let worker = KafkaWorker::builder(config)
         .identify(Identify::new([journal_delivery(journal.clone()), IdSource::header(ID_HEADER)]))
         // Handle each account's payments in order, and different accounts concurrently.
-        .worker(WorkerConfig { lanes: Lanes::Key, ..WorkerConfig::default() })
+        .order_by_key()
+        .dead_letters(None)
+        .store_dead_letters()
         .build_in_tx(store.clone(), Book { journal })?;
 
     let shutdown = CancellationToken::new();
