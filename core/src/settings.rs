@@ -11,7 +11,8 @@ use crate::flow::claim::single_write::InboxMode;
 use crate::flow::execution::rebuild::{Log, Rebuilding};
 use crate::flow::ordering::{KeyChoice, OrderRule};
 use crate::flow::outcome::hook::DeadLetterHook;
-use crate::flow::outcome::retries::resolve::{RetryChoices, Runner, StoreSupport, resolve};
+use crate::flow::outcome::retries::inputs::{AskedOrder, RetryChoices, Runner, StoreSupport};
+use crate::flow::outcome::retries::resolve::resolve;
 use crate::flow::{
     BatchState, Flow, Leases, Originals, Publisher, Reports, Routes, Spans, StoreClient, TxState,
 };
@@ -128,7 +129,7 @@ pub fn ignore_ordering_key(settings: &mut Settings, key: &str) {
 
 /// For adapters: records that the program has asked for the order of each key, by choosing the source of that key.
 pub const fn ask_for_order(settings: &mut Settings) {
-    settings.retry_setup.asks_for_order = true;
+    settings.retry_setup.order = AskedOrder::Keys;
 }
 
 /// For adapters: records that dead letters are discarded automatically, so that none holds its key by default.
@@ -484,7 +485,7 @@ impl Settings {
             is_own_loop: self.runner == Runner::OwnLoop,
             order_rule: OrderRule {
                 choice: self.key_choice,
-                is_strict: retries.is_strict,
+                is_strict: retries.order == AskedOrder::Strict,
                 overtakes: retries.durable.is_some_and(|durable| durable.overtake),
             },
         })

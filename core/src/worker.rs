@@ -67,6 +67,7 @@ use crate::clock::timeout;
 use crate::error::{InvalidSetting, StoreError, within};
 use crate::flow::Flow;
 use crate::flow::disposition::Unsettled;
+use crate::flow::outcome::retries::inputs::AskedOrder;
 use crate::handler::Run;
 use crate::health::IssueKind;
 use crate::idempotent::Idempotent;
@@ -179,7 +180,7 @@ impl Worker {
         flow.client.store.local().remove_stopped_consumers(&flow.identifier.scope);
         let health = HealthCell::default();
         health.include(flow.client.store.health());
-        let has_distinct_keys = flow.retries.keeps_key_order && handler.may_succeed_after_failure();
+        let has_distinct_keys = flow.retries.order == AskedOrder::Keys && handler.may_succeed_after_failure();
         let batch = handler.batch(&flow.policy).map(|(max_len, linger)| BatchLimits {
             max_len,
             linger,

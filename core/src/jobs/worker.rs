@@ -9,6 +9,7 @@ use super::Jobs;
 use crate::dead_letter::DeadLetters;
 use crate::error::InvalidSetting;
 use crate::flow::Flow;
+use crate::flow::outcome::retries::inputs::AskedOrder;
 use crate::handler::{BatchHandler, Batched, Handler};
 use crate::message::delivery::Delivery;
 use crate::mode::Mode;
@@ -146,7 +147,7 @@ impl Adapter for Jobs {
         }
         chosen.settings = chosen.settings.clock(Arc::clone(&self.shared.store.clock));
         // A job has an ordering key only if the program has given it one.
-        chosen.settings.retry_setup.asks_for_order = true;
+        chosen.settings.retry_setup.order = AskedOrder::Keys;
         let worker =
             build(&self.shared.queue, chosen, |settings| settings.dead_letters(self.clone()), worker)?;
         if worker.store().is_different_store(&self.shared.local) {

@@ -16,7 +16,7 @@ use crate::error::InvalidSetting;
 use crate::flow::admission::control::{CircuitBreaker, PauseSwitch, RateLimit};
 use crate::flow::claim::single_write::InboxMode;
 use crate::flow::execution::rebuild::{Rebuild, Rebuilding};
-use crate::flow::outcome::retries::resolve::Runner;
+use crate::flow::outcome::retries::inputs::Runner;
 use crate::handler::{
     BatchHandler, BatchTxHandler, Batched, BatchedInTx, Context, Failure, Handler, InTx, Recovered, Run,
     TxHandler,
@@ -531,7 +531,6 @@ impl WorkerParts {
             settings.rebuilding = Some(Rebuilding::new(rebuild, &scope, settings.log.as_deref())?);
         }
         settings.key_choice = choices.key_choice(default_lanes, config.lanes, &settings);
-        settings.retry_setup.asks_for_order |= choices.orders_by_key();
         let report = WorkerReport::new(&settings, config);
         let flow = checked_flow(Arc::clone(&store), &*handler, settings)?;
         if flow.dead_letter_holds_key() && config.lanes == Lanes::None && !report.is_for_jobs() {

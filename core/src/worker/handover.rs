@@ -35,7 +35,7 @@ pub(in crate::worker) use self::stored::release_claims_of_stored;
 pub(in crate::worker) use self::sync::settle_after_syncs;
 use crate::flow::Order;
 use crate::flow::disposition::Later;
-use crate::flow::outcome::retries::resolve::AtBroker;
+use crate::flow::outcome::retries::placement::AtBroker;
 use crate::message::marks::store_settled_mark;
 use crate::queue_format::StoredDeadLetter;
 use crate::store::queue::{AcceptRequest, Handover, HandoverKind, HandoverResponse, History, MAX_BYTES};

@@ -16,6 +16,7 @@ use super::Worker;
 use crate::clock::timeout;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Flow;
+use crate::flow::outcome::retries::inputs::AskedOrder;
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::QueueName;
 use crate::store::system_tables::reader_queue;
@@ -59,7 +60,7 @@ impl std::fmt::Debug for ReaderLease {
 }
 
 fn is_ordered(flow: &Flow) -> bool {
-    flow.retries.keeps_key_order || flow.retries.is_strict
+    flow.retries.order != AskedOrder::None
 }
 
 impl Reader {

@@ -23,12 +23,22 @@ use crate::store::{PostgresStore, unexpected_response};
 const MAX_WOKEN: usize = 1000;
 /// Above this number, the blocked keys are estimated.
 const MAX_COUNTED: i64 = 100_000;
-/// Gives due keys a time between those of backlogs and those of other retries. It waits for no lock.
-const PRIORITIZE: &str = "UPDATE @@queue_waits t SET until = @@now() / 8 * 7 WHERE t.ctid = ANY (ARRAY(
+/// The `until` of a prioritized key. Due keys are taken in the order of `until`, which therefore also encodes their rank:
+///
+/// | `until` | keys |
+/// |---|---|
+/// | Up to three quarters of the current time | Backlogs, which have half of their time, and take turns with the retries. |
+/// | This value | Prioritized retries. |
+/// | The real time at which they became due | All other retries. |
+///
+/// Other releases take these keys too, so the value must stay.
+const PRIORITY_TIME: &str = "@@now() / 8 * 7";
+/// Gives those of the keys that are due retries the [`PRIORITY_TIME`]. It waits for no lock.
+const PRIORITIZE: &str = "UPDATE @@queue_waits t SET until = {priority_time} WHERE t.ctid = ANY (ARRAY(
     SELECT w.spot FROM unnest($2) k, LATERAL (
         SELECT e.ctid AS spot, e.until FROM @@queue_waits e WHERE e.queue = $1 AND e.ordering = k
         OFFSET 0 FOR UPDATE SKIP LOCKED
-    ) w WHERE w.until BETWEEN @@now() / 8 * 7 AND @@now()
+    ) w WHERE w.until BETWEEN {priority_time} AND @@now()
 ))";
 /// Selects for each queue the time until its next entry is due, or NULL. It reads only the first row of each index
 /// range.
@@ -65,7 +75,7 @@ impl Statements {
             count: call("count", 2),
             next_due: names.render(NEXT_DUE),
             next_with_id: by_id::statement(names),
-            prioritize: names.render(PRIORITIZE),
+            prioritize: names.render(&PRIORITIZE.replace("{priority_time}", PRIORITY_TIME)),
             wake: preserve_commit_level(&call("wake", 3)),
             wake_soonest: preserve_commit_level(&call("wake_soonest", 3)),
         }

@@ -2,8 +2,10 @@
 
 pub(in crate::flow) mod first_attempt;
 pub(crate) mod held_job;
+pub(crate) mod inputs;
 pub(in crate::flow) mod other_sources;
 pub(crate) mod placeholder;
+pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod recent;
 pub(crate) mod resolve;
@@ -82,6 +84,10 @@ impl DurableRetries {
     pub const fn limit(mut self, limit: Bound) -> Self {
         self.limit = Some(limit);
         self
+    }
+
+    const fn overtakes(self) -> bool {
+        matches!(self.overtake, Some(true))
     }
 
     /// Returns whether the program asks that messages wait in any store. One that only turns holding off does not.

@@ -91,6 +91,7 @@ pub(super) struct Sample {
 
 type Selector<'a> = &'a dyn Fn(&Head) -> bool;
 
+/// Returns the fraction `part / whole` of `total`.
 fn share(total: u64, part: u64, whole: u64) -> u64 {
     total.saturating_mul(part) / whole.max(1)
 }
@@ -100,29 +101,45 @@ impl Sample {
         self.heads.iter().filter(|head| select(head)).map(value).sum()
     }
 
+    /// Extrapolates a `count` over the sampled heads to all blocked keys.
     pub(super) fn scale(&self, count: u64) -> u64 {
         share(self.blocked_keys, count, self.heads.len() as u64)
     }
 
+    /// Estimates the number of blocked keys whose heads are selected.
     pub(super) fn keys(&self, select: Selector<'_>) -> u64 {
         self.scale(self.sum(select, |_| 1))
     }
 
+    /// Estimates the number of messages behind the selected heads.
+    ///
+    /// Counting is not enough: a scan reads only some heads, and a store counts only the first followers of each. But
+    /// every other entry of a consumer's queue is a follower, so their total is known, and only has to be divided.
     pub(super) fn followers(&self, select: Selector<'_>) -> u64 {
-        let total = self.waiting.saturating_sub(self.blocked_keys);
-        let part = |total, value| share(total, self.sum(select, value), self.sum(&|_| true, value));
-        let counted = |select| self.sum(select, |head| head.followers);
-        if !self.is_consumer {
-            self.scale(counted(select)).min(total)
-        } else if self.blocked_keys <= self.heads.len() as u64 {
-            let uncounted = total.saturating_sub(counted(&|_| true));
-            (counted(select) + part(uncounted, |head| (head.followers >= MAX_COUNTED_FOLLOWERS).into()))
-                .min(total)
-        } else if counted(&|_| true) > 0 {
-            part(total, |head| head.followers)
+        let behind_heads = self.waiting.saturating_sub(self.blocked_keys);
+        let counted = self.sum(select, |head| head.followers);
+        let all_counted = self.sum(&|_| true, |head| head.followers);
+        let has_all_heads = self.blocked_keys <= self.heads.len() as u64;
+        let estimate = if !self.is_consumer {
+            // The total includes scheduled jobs, so it is only an upper limit, and the sample is extrapolated.
+            self.scale(counted)
+        } else if has_all_heads {
+            // Whatever was not counted is behind the heads at which the store stopped counting.
+            let is_capped = |head: &Head| u64::from(head.followers >= MAX_COUNTED_FOLLOWERS);
+            counted + self.divide(behind_heads.saturating_sub(all_counted), select, is_capped)
+        } else if all_counted > 0 {
+            // The keys that were not read are taken to be like those that were.
+            self.divide(behind_heads, select, |head| head.followers)
         } else {
-            part(total, |_| 1)
-        }
+            // All followers are behind heads that were not read, so the sample says only how common each reason is.
+            self.divide(behind_heads, select, |_| 1)
+        };
+        estimate.min(behind_heads)
+    }
+
+    /// Divides `total` among the heads in proportion to their `weight`, and returns the part of the selected ones.
+    fn divide(&self, total: u64, select: Selector<'_>, weight: fn(&Head) -> u64) -> u64 {
+        share(total, self.sum(select, weight), self.sum(&|_| true, weight))
     }
 
     pub(super) fn oldest(&self, select: Selector<'_>) -> Option<Duration> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::error::InvalidSetting;
 use crate::flow::ordering::KeyChoice;
-use crate::flow::outcome::retries::resolve::{RetryChoices, Runner};
+use crate::flow::outcome::retries::inputs::{AskedOrder, RetryChoices, Runner};
 use crate::message::id::Scope;
 use crate::message::order_field::OrderField;
 use crate::policy::Policy;
@@ -80,7 +80,11 @@ impl Choices {
             );
             self.discarded.get_or_insert(InvalidSetting::new("order", problem));
         }
-        self.retries.is_strict |= order == OrderChoice::StrictPartition;
+        match order {
+            OrderChoice::ByKey => self.retries.order = AskedOrder::Keys,
+            OrderChoice::StrictPartition => self.retries.order = AskedOrder::Strict,
+            OrderChoice::Lanes(_) => {}
+        }
         self.order = Some(order);
     }
 

@@ -2,7 +2,7 @@
 
 use super::Chosen;
 use crate::defaults::own_loop;
-use crate::flow::outcome::retries::resolve::Runner;
+use crate::flow::outcome::retries::inputs::Runner;
 use crate::settings::Settings;
 use crate::worker::Lanes;
 

@@ -17,7 +17,7 @@ use super::in_flight::InFlight;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::Flow;
 use crate::flow::ordering::{HeldKey, Lanes, OrderingKey};
-use crate::flow::outcome::retries::resolve::Storing;
+use crate::flow::outcome::retries::placement::Storing;
 use crate::store::queue::{History, QueueStore};
 use crate::store::system_tables::is_consumer_queue;
 
@@ -74,7 +74,7 @@ impl Handovers {
             has_durable_retries: retries.is_some(),
             holds_keys,
             storing: flow.retries.storing(),
-            is_strict: flow.retries.is_strict,
+            is_strict: flow.order_rule.is_strict,
             looks_up_keys: flow.is_own_loop && flow.retries.waits_in_store(),
             held: HeldKeys::default(),
             capacity: Capacity::new(flow, retries.and_then(|retries| retries.limit)),

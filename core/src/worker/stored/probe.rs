@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::flow::outcome::retries::recent::{PROBE_INTERVAL, PROBE_PERIOD};
+use crate::flow::outcome::retries::resolve::EarlyRetries;
 use crate::store::queue::{FirstEntry, InOrderQueue, Wake};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
 
@@ -19,7 +20,9 @@ const OTHER_TRIES: u64 = 15;
 /// Runs until it is dropped. It calls the store only while a key has recently begun to fail.
 pub(in crate::worker) async fn run(flow: &Flow) {
     let store = TimedStore::new(flow.client.store.inner(), Arc::clone(&flow.clock), QUEUE_TIMEOUT);
-    let Some(queue) = store.queue().filter(|_| flow.retries.wakes_early) else { return };
+    let Some(queue) = store.queue().filter(|_| flow.retries.early_retries == EarlyRetries::Always) else {
+        return;
+    };
     loop {
         let now = flow.clock.monotonic();
         let next = flow.schedule.recent().next_probe(CANDIDATES, now);

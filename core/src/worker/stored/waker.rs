@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::error::StoreError;
 use crate::flow::Flow;
+use crate::flow::outcome::retries::resolve::EarlyRetries;
 use crate::policy::Backoff;
 use crate::store::queue::{QueueStore, Wake};
 use crate::store::timed::{QUEUE_TIMEOUT, TimedStore};
@@ -76,7 +77,7 @@ impl Waker<'_> {
     }
 
     async fn wake_all(&mut self) -> Result<(), StoreError> {
-        if self.count().await? == 0 || !self.flow.retries.wakes_at_start {
+        if self.count().await? == 0 || self.flow.retries.early_retries == EarlyRetries::Never {
             return Ok(());
         }
         let mut after = None;
@@ -103,7 +104,7 @@ impl Waker<'_> {
             return Ok((self.paused_until - now).min(COUNT_INTERVAL));
         }
         let wanted = flow.schedule.take_recoveries().saturating_mul(KEYS_PER_RECOVERY).min(PAGE);
-        if wanted == 0 || !flow.retries.wakes_early {
+        if wanted == 0 || flow.retries.early_retries != EarlyRetries::Always {
             return Ok(WAKE_INTERVAL);
         }
         let related = flow.schedule.recent().take_related(wanted, now);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::error::StoreError;
 use crate::flow::disposition::{Later, Unsettled};
-use crate::flow::outcome::retries::resolve::AtBroker;
+use crate::flow::outcome::retries::placement::AtBroker;
 use crate::health::IssueText;
 use crate::operator::queues::shell_word;
 use crate::worker::state::budget::BlockCause;

@@ -1,32 +1,27 @@
-//! The builder of `WebhookReceiver`: its settings and their validation.
+//! The builder of `WebhookReceiver`, with the settings that both modes share. Each mode has a module that builds it.
+
+mod accept_mode;
+mod wait_mode;
 
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use einmal::__private::{
-    ErasedIdempotent, JobDecoder, Overrides, UnusableMessages, build_worker, defaults, log_settings,
-    monitor_webhook,
-};
+use einmal::__private::{Overrides, UnusableMessages, defaults};
 use einmal::format::Format;
-use einmal::jobs::{JobLetters, JobWorker, JobWorkerBuilder, Jobs};
+use einmal::jobs::Jobs;
 use einmal::outbox::{Bound, Outbox};
-use einmal::worker::{DurableRetries, Lanes, WorkerConfig};
+use einmal::worker::{DurableRetries, WorkerConfig};
 use einmal::{
-    Clock, Context, DeadLetters, DedupStore, Delivery, Failure, FingerprintPolicy, Handler, Identify, InTx,
-    InboxMode, InvalidSetting, ModeSwitch, Policy, Position, Recovered, Scope, Settings, SystemClock,
-    TransactionalStore, TxHandler,
+    Clock, Context, DeadLetters, Delivery, Failure, FingerprintPolicy, Identify, InvalidSetting, ModeSwitch,
+    Policy, Position, Recovered, Scope, SystemClock,
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 use super::ordering::{self, OrderingKey};
 use super::rejection::OnReject;
-use super::{
-    Admission, ProcessEvent, ReceiverMode, ReceiverState, Tenants, WebhookReceiver, id_sources,
-    with_json_from_form,
-};
+use super::{ReceiverMode, ReceiverState, Tenants, WebhookReceiver, id_sources};
 use crate::tasks::Tasks;
 use crate::webhook::comparison::Comparison;
 use crate::webhook::providers::Provider;
@@ -177,7 +172,7 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// Sets a function that determines the result of an interrupted run. See [`Settings::recover`].
+    /// Sets a function that determines the result of an interrupted run. See [`Settings::recover`](einmal::Settings::recover).
     pub fn recover<F, Fut>(mut self, recover: F) -> Self
     where
         F: Fn(Context) -> Fut + Send + Sync + 'static,
@@ -187,63 +182,10 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// Passes each span of an event to `hook`, which can continue the sender's trace. See [`Settings::on_span`].
+    /// Passes each span of an event to `hook`, which can continue the sender's trace. See
+    /// [`Settings::on_span`](einmal::Settings::on_span).
     pub fn on_span(mut self, hook: impl Fn(&Span, &Delivery) + Send + Sync + 'static) -> Self {
         self.on_span = Some(OnSpan(Box::new(hook)));
-        self
-    }
-
-    /// Sets the queue capacity in [`accept`](Self::build_accepting) mode, by default a million events and 1 GiB.
-    ///
-    /// A warning is logged when the queue is half full, and senders get 503 when it is full. For a sender that does
-    /// not [retry](Provider::comes_back), the queue may grow to twice this capacity.
-    ///
-    /// A webhook from such a sender that is still refused, for example by a full store, is logged and counted as lost.
-    #[doc(alias = "capacity")]
-    pub const fn bound(mut self, bound: Bound) -> Self {
-        self.bound = Some(bound);
-        self
-    }
-
-    /// Sets the worker's concurrency limits and drain time in [`accept`](Self::build_accepting) mode. Only an
-    /// [ordering key](Self::ordering_key) orders events, so `lanes` that ask for another order are refused.
-    pub const fn worker(mut self, worker: WorkerConfig) -> Self {
-        self.worker = Some(worker);
-        self
-    }
-
-    /// Uses the string or number at a JSON pointer, such as `/data/object/id`, as each event's
-    /// [ordering key](Self::ordering_key). Events that have none there are unordered. In a URL-encoded form, `/From`
-    /// names the field `From`.
-    pub fn ordering_key_at(mut self, pointer: impl Into<String>) -> Self {
-        let pointer = pointer.into();
-        self.ordering_keys.retain(|key| !key.is_at(&pointer));
-        self.ordering_keys.push(OrderingKey::Pointer { pointer, has_warned: false.into() });
-        self
-    }
-
-    /// Runs events with the same [ordering key](einmal::jobs::Job::ordering_key) one at a time, in the order of their
-    /// arrival. That may differ from the order in which they happened. An event for which `key` returns `None` is
-    /// unordered. This requires [`accept`](Self::build_accepting) mode, and a receiver can have only one ordering key.
-    ///
-    /// Never fail or snooze to wait for another event of the same key, because the awaited event is held meanwhile.
-    ///
-    /// ```
-    /// # fn example(builder: einmal_http::webhook::WebhookReceiverBuilder) {
-    /// let builder = builder.ordering_key(|event| {
-    ///     let shop = event.header("x-shopify-shop-domain").next()??;
-    ///     String::from_utf8(shop.to_vec()).ok()
-    /// });
-    /// # }
-    /// ```
-    pub fn ordering_key(mut self, key: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static) -> Self {
-        self.ordering_keys.push(OrderingKey::Function(Box::new(key)));
-        self
-    }
-
-    /// Sets the worker's [durable retries](DurableRetries). This requires [`accept`](Self::build_accepting) mode.
-    pub fn durable_retries(mut self, retries: impl Into<Option<DurableRetries>>) -> Self {
-        self.retries.push(retries.into());
         self
     }
 
@@ -283,66 +225,6 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// Builds a receiver in `wait` mode, which runs `handler` while the sender waits and stores outcomes in `store`.
-    ///
-    /// # Errors
-    /// Fails if a setting is out of range or not supported by the store. It also fails if the sender, like GitHub,
-    /// neither [retries](Provider::comes_back) nor [reads](Provider::reading) the handler's result.
-    pub fn build<S: DedupStore, H: Handler>(
-        self,
-        store: S,
-        handler: H,
-    ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.build_run(store, handler)
-    }
-
-    /// Like [`build`](Self::build), but runs `handler` in the transaction that stores its outcome.
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`build`](WebhookReceiverBuilder::build).
-    pub fn build_in_tx<S: TransactionalStore, H: TxHandler<S>>(
-        self,
-        store: S,
-        handler: H,
-    ) -> Result<WebhookReceiver, InvalidSetting> {
-        let store = Arc::new(store);
-        self.build_waiting(Arc::<S>::clone(&store), Arc::new(InTx::new(store, handler)))
-    }
-
-    /// Builds a receiver in `accept` mode, which responds as soon as a webhook's events are stored. They are stored
-    /// in one atomic write. The returned worker runs `handler` afterwards, in no particular order unless the events
-    /// have an [ordering key](Self::ordering_key).
-    ///
-    /// Unless the [`policy`](Self::policy) says otherwise, a failing event is retried for 18 hours. Without
-    /// [durable retries](Self::durable_retries), it gets 30 attempts, up to an hour apart, and the worker has a
-    /// circuit breaker. Unless [`dead_letters`](Self::dead_letters) is set, dead letters [stay in the
-    /// store](einmal::jobs::Jobs::dead_letters).
-    ///
-    /// # Errors
-    /// Fails if a setting is out of range or not supported by the store, if the store has no queue, or if the sender
-    /// reads the handler's result.
-    pub fn build_accepting<S: DedupStore, H: Handler>(
-        self,
-        store: S,
-        handler: H,
-    ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
-        self.accepting(Arc::new(store), Arc::new(handler), None)
-    }
-
-    /// Like [`build_accepting`](Self::build_accepting), but runs `handler` in the transaction that stores its
-    /// outcome.
-    ///
-    /// # Errors
-    /// Fails in the same cases as [`build_accepting`](Self::build_accepting).
-    pub fn build_accepting_in_tx<S: TransactionalStore + Clone, H: TxHandler<S>>(
-        self,
-        store: S,
-        handler: H,
-    ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
-        let store = Arc::new(store);
-        self.accepting(Arc::<S>::clone(&store), Arc::new(InTx::new(store, handler)), None)
-    }
-
     /// For `einmal-app`: adds the outbox of a service to the receiver's own.
     #[doc(hidden)]
     pub fn add_outbox(mut self, outbox: Option<&Outbox>) -> Self {
@@ -369,165 +251,6 @@ impl WebhookReceiverBuilder {
         self
     }
 
-    /// For `einmal-app`: like [`build`](Self::build), for any kind of handler.
-    #[doc(hidden)]
-    pub fn build_run<S: DedupStore, H: einmal::Run>(
-        self,
-        store: S,
-        handler: H,
-    ) -> Result<WebhookReceiver, InvalidSetting> {
-        self.build_waiting(Arc::new(store), Arc::new(handler))
-    }
-
-    /// For `einmal-app`: like [`build_accepting`](Self::build_accepting), for any kind of handler. `configure` changes
-    /// the worker's builder, except for the receiver's outbox.
-    #[doc(hidden)]
-    pub fn build_accepting_run<S: DedupStore + Clone, H: einmal::Run>(
-        self,
-        store: S,
-        handler: H,
-        configure: impl FnOnce(JobWorkerBuilder) -> JobWorkerBuilder,
-    ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
-        self.accepting(Arc::new(store), Arc::new(handler), Some(Box::new(configure)))
-    }
-
-    fn build_waiting(
-        mut self,
-        store: Arc<dyn DedupStore>,
-        handler: Arc<dyn einmal::Run>,
-    ) -> Result<WebhookReceiver, InvalidSetting> {
-        let problem = "requires accept mode: use `Service::accept_webhook` or `build_accepting`";
-        if !self.ordering_keys.is_empty() {
-            return Err(InvalidSetting::new("ordering_key", problem));
-        }
-        if self.hook.is_some() {
-            return Err(InvalidSetting::new("on_dead_letter", problem));
-        }
-        if self.retries.iter().any(Option::is_some) {
-            return Err(InvalidSetting::new("durable_retries", problem));
-        }
-        let max_result = store.capabilities().max_value;
-        let scope = self.scope()?;
-        if self.provider.needs_accept_mode() {
-            let problem = "never retries, so wait mode would lose an event whenever the handler fails: use \
-                `Service::accept_webhook` or `build_accepting`, which keeps the stored IDs";
-            return Err(InvalidSetting::new("provider", problem));
-        }
-        let policy = self.policy_or(defaults::waiting_webhook(self.dead_letters.is_some(), max_result));
-        let settings = Settings::new(scope.clone())
-            .inbox_mode(InboxMode::ClaimFirst)
-            .policy(policy)
-            .identify(self.identify())
-            .fingerprint(self.fingerprint.clone());
-        let settings =
-            settings.clock(Arc::clone(&self.clock)).mode(self.mode.get_or_insert_default().clone());
-        let settings =
-            self.format.take().into_iter().fold(settings, |settings, format| settings.format(format.0));
-        let settings = self.outbox.take().into_iter().fold(settings, Settings::outbox);
-        let settings = self
-            .recover
-            .take()
-            .into_iter()
-            .fold(settings, |settings, Recover(recover)| settings.recover(recover));
-        let settings =
-            self.on_span.take().into_iter().fold(settings, |settings, OnSpan(hook)| settings.on_span(hook));
-        if self.worker.is_some() || self.bound.is_some() {
-            tracing::warn!(%scope, "`worker` and `bound` have no effect outside accept mode: set `max_running` instead");
-        }
-        log_settings(&settings);
-        let settings = match self.dead_letters.clone() {
-            Some(dead_letters) => settings.dead_letters(dead_letters),
-            None => settings.retry_rejected(),
-        };
-        let idempotent = ErasedIdempotent::new(store, handler, settings)?;
-        monitor_webhook(&idempotent);
-        let unusable = idempotent.unusable_messages();
-        let on_reject = self.on_reject.take();
-        let process: Box<ProcessEvent> = Box::new(move |delivery| {
-            let idempotent = idempotent.clone();
-            let on_reject = on_reject.clone();
-            Box::pin(async move {
-                let cancel = CancellationToken::new();
-                let Some(on_reject) = on_reject else {
-                    return Ok(idempotent.process(&delivery, &cancel).await);
-                };
-                idempotent
-                    .process_or_rejection(&delivery, &cancel)
-                    .await
-                    .map_err(|reason| on_reject.respond(&reason))
-            })
-        });
-        Ok(self.receiver(&scope, ReceiverMode::Wait(process), unusable))
-    }
-
-    fn accepting(
-        mut self,
-        store: Arc<dyn DedupStore>,
-        handler: Arc<dyn einmal::Run>,
-        configure: Option<Box<dyn FnOnce(JobWorkerBuilder) -> JobWorkerBuilder + '_>>,
-    ) -> Result<(WebhookReceiver, JobWorker), InvalidSetting> {
-        let scope = self.scope()?;
-        if self.provider.result_content_type.is_some() {
-            let problem = "needs the handler's result, so it cannot be used in accept mode; if this endpoint's webhooks ignore the result, call `not_reading`";
-            return Err(InvalidSetting::new("provider", problem));
-        }
-        if self.on_reject.is_some() {
-            let problem = "requires wait mode, because accept mode responds before the handler runs: use `Service::webhook` or `build`";
-            return Err(InvalidSetting::new("on_reject", problem));
-        }
-        if self.mode.is_some() {
-            return Err(InvalidSetting::new(
-                "mode",
-                "cannot be set in accept mode, which always uses `Enforce`",
-            ));
-        }
-        InvalidSetting::unless_within("max_body", &self.max_body, 0..=crate::accept::MAX_BODY)?;
-        let policy = self.policy_or(defaults::accepted_webhook(store.capabilities().max_value));
-        let jobs = Jobs::builder(Arc::clone(&store), &self.endpoint)
-            .prefix(self.prefix())
-            .clock(Arc::clone(&self.clock));
-        let jobs = if self.is_shared_across_origins { jobs.shared_across_origins() } else { jobs };
-        let jobs = jobs.bound(self.bound.unwrap_or_default()).reserve(!self.provider.comes_back).build()?;
-        let destination = self.dead_letters.clone().map_or(JobLetters::Store, JobLetters::To);
-        let dead_letters = self.dead_letters.take().unwrap_or_else(|| Arc::new(jobs.clone()));
-        let dead_letters = einmal::__private::hooked_destination(dead_letters, self.hook.as_ref(), &scope);
-        self.dead_letters = Some(Arc::clone(&dead_letters));
-        let worker = einmal::__private::with_dead_letter_hook(jobs.worker(), self.hook.as_ref());
-        let worker = worker.policy(policy).fingerprint(self.fingerprint.clone());
-        let without_lanes = self.worker.map(|config| WorkerConfig { lanes: Lanes::default(), ..config });
-        let worker = without_lanes.into_iter().fold(worker, JobWorkerBuilder::worker);
-        let worker = worker.inbox_mode(InboxMode::ClaimFirst).with_overrides(self.overrides);
-        let worker = worker.dead_letters(Some(destination));
-        let worker = self.outbox.clone().into_iter().fold(worker, JobWorkerBuilder::outbox);
-        let worker =
-            self.recover.take().into_iter().fold(worker, |worker, Recover(recover)| worker.recover(recover));
-        let worker =
-            self.on_span.take().into_iter().fold(worker, |worker, OnSpan(hook)| worker.on_span(hook));
-        let worker = self.retries.drain(..).fold(worker, JobWorkerBuilder::durable_retries);
-        let worker = self.format.take().into_iter().fold(worker, |worker, format| worker.format(format.0));
-        let worker = match configure {
-            Some(configure) => {
-                self.outbox.take().into_iter().fold(configure(worker), JobWorkerBuilder::outbox)
-            }
-            None => worker,
-        };
-        let worker = build_worker(worker, store, handler)?.preparing(with_json_from_form);
-        let identify = super::redrive::identify(&self.provider, self.tenants.as_ref(), &self.clock);
-        einmal::__private::identify_dead_letters(&worker, identify);
-        let admission = Box::new(Admission {
-            decoder: JobDecoder::new(&worker),
-            jobs,
-            scope: scope.clone(),
-            identify: self.identify(),
-            fingerprint: self.fingerprint.clone(),
-            ordering_key: self.ordering_keys.pop(),
-            holds_keys: einmal::__private::holds_keys(&worker),
-            duplicates: einmal::__private::duplicate_counter(&worker),
-            dead_letters,
-        });
-        Ok((self.receiver(&scope, ReceiverMode::Accept(admission), worker.unusable_messages()), worker))
-    }
-
     fn prefix(&self) -> String {
         format!("webhook:{}/", self.provider.name)
     }
@@ -548,13 +271,6 @@ impl WebhookReceiverBuilder {
     pub fn __private_id_settings(&self) -> Option<(Scope, Identify)> {
         let is_enforced = self.mode.as_ref().is_none_or(|mode| mode.get() == einmal::Mode::Enforce);
         Some((self.scope().ok().filter(|_| is_enforced)?, self.identify()))
-    }
-
-    /// For `einmal-app`: returns whether the program has given accepted events an ordering key.
-    #[doc(hidden)]
-    #[must_use = "this only reads the settings"]
-    pub const fn __private_has_ordering_key(&self) -> bool {
-        !self.ordering_keys.is_empty()
     }
 
     fn identify(&self) -> Identify {

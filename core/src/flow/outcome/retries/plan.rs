@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::resolve::EarlyRetries;
 use super::resolve::RetryLimits;
 use crate::claim::{Claim, Failing, Rules};
 use crate::clock::{Timestamp, jittered};
@@ -160,7 +161,8 @@ pub(in crate::flow) fn next_try(
 fn max_blocking_delay(flow: &Flow, message: &Message, age: Duration) -> Option<Duration> {
     // A total outage aligns the wait with others, which lengthens it.
     let max = if flow.batches.outage.is_on() { MAX_BLOCKING_DELAY / 2 } else { MAX_BLOCKING_DELAY };
-    (message.blocks_partition(flow) && flow.retries.wakes_early && age < BLOCKING_PERIOD).then_some(max)
+    let wakes_early = flow.retries.early_retries == EarlyRetries::Always;
+    (message.blocks_partition(flow) && wakes_early && age < BLOCKING_PERIOD).then_some(max)
 }
 
 /// Returns the delay after `tries` failed tries, of a message whose retries end when its `age` reaches `limit`.

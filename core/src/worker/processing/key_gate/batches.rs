@@ -36,12 +36,18 @@ fn max_delay(shared: &Shared, batch_size: usize) -> Duration {
 }
 
 pub(super) struct Batches {
-    max: usize,
-    /// The most messages of one key in a batch.
-    max_per_key: usize,
+    size: Size,
     linger: Duration,
     partitions: BTreeMap<PartitionId, Partition>,
-    slot_requests: FuturesUnordered<BoxFuture<'static, PartitionId>>,
+    /// One for each partition that [waits for its turn](Turn::Waiting).
+    turns: FuturesUnordered<BoxFuture<'static, PartitionId>>,
+}
+
+/// The most messages in a batch.
+#[derive(Clone, Copy)]
+struct Size {
+    total: usize,
+    per_key: usize,
 }
 
 impl PartitionId {
@@ -58,52 +64,88 @@ struct Partition {
     ready: VecDeque<usize>,
     /// The number of messages that the ready keys can add to batches now.
     messages: usize,
-    /// When the oldest of those began to linger, or `None` if that must be determined again.
-    oldest: Option<Duration>,
+    lingering: Lingering,
     running_batches: usize,
     last_start: Duration,
-    slot_request: SlotRequest,
+    turn: Turn,
 }
 
-/// A request in the partition's queue, which is made while the slots or the window are full. When it is granted, the
-/// earlier batches have started, and the partition may add a partial one. More would only stay small while they wait.
-#[derive(Default, PartialEq, Eq)]
-enum SlotRequest {
+/// Caches since when the oldest message of a partition's ready keys has been lingering.
+#[derive(Clone, Copy, Default)]
+enum Lingering {
+    /// Keys have left, so the remaining ones must be read again.
     #[default]
-    None,
+    Unknown,
+    Since(Duration),
+}
+
+/// While the slots or the window are full, a partial batch does not start and wait, because it would stay small
+/// meanwhile. Its partition queues in its place, and forms the batch when its turn comes.
+#[derive(Default, PartialEq, Eq)]
+enum Turn {
+    #[default]
+    NotNeeded,
     Waiting,
-    Granted,
+    HasCome,
+}
+
+/// Waits until all batches of `partition` that queue for a slot have got one.
+///
+/// Only queueing for a slot shows when that is. The slot is not kept, because the new batch needs its capacity only
+/// after its messages are loaded and identified, and acquires all of it in the same order as any other lane.
+async fn wait_for_turn(shared: Arc<Shared>, partition: PartitionId) -> PartitionId {
+    let slots = &shared.fair_slots;
+    drop(slots.acquire(slots.queue(&partition.lane)).await);
+    drop(shared.acquire_batch_slot().await);
+    partition
 }
 
 impl Batches {
-    pub(super) fn new(BatchLimits { max_len: max, linger, has_distinct_keys, .. }: BatchLimits) -> Self {
-        let max_per_key = if has_distinct_keys { 1 } else { usize::MAX };
-        Self { max, max_per_key, linger, partitions: BTreeMap::new(), slot_requests: FuturesUnordered::new() }
+    pub(super) fn new(BatchLimits { max_len, linger, has_distinct_keys, .. }: BatchLimits) -> Self {
+        let size = Size { total: max_len, per_key: if has_distinct_keys { 1 } else { usize::MAX } };
+        Self { size, linger, partitions: BTreeMap::new(), turns: FuturesUnordered::new() }
     }
 }
 
 impl Partition {
+    /// Returns when the oldest message of the ready keys began to linger, or `None` if no key is ready.
+    fn lingers_from(&mut self, keys: &Keys) -> Option<Duration> {
+        if let Lingering::Since(start) = self.lingering {
+            return Some(start);
+        }
+        let start =
+            self.ready.iter().filter_map(|&key| keys.head(key)).map(|head| head.lingers_from).min()?;
+        self.lingering = Lingering::Since(start);
+        Some(start)
+    }
+
     /// Returns when a partial batch may start, or `None` if there is none.
     fn due_at(&mut self, keys: &Keys, linger: Duration, max_delay: Duration) -> Option<Duration> {
-        let starts = self.ready.iter().filter_map(|&key| Some(keys.head(key)?.lingers_from));
-        self.oldest = self.oldest.or_else(|| starts.min());
-        let lingered = self.oldest? + linger;
+        let lingered = self.lingers_from(keys)? + linger;
         Some(if self.running_batches == 0 { lingered } else { lingered.max(self.last_start + max_delay) })
     }
 
-    fn start(&mut self, id: PartitionId, keys: &mut Keys, (max, max_per_key): (usize, usize), now: Duration) {
-        let mut items = Vec::with_capacity(self.messages.min(max));
-        while items.len() < max
+    fn is_in_use(&self) -> bool {
+        self.messages > 0 || self.running_batches > 0 || self.turn == Turn::Waiting
+    }
+
+    /// Starts one batch with the first of the ready keys.
+    fn start(&mut self, id: PartitionId, keys: &mut Keys, size: Size, now: Duration) {
+        let mut items = Vec::with_capacity(self.messages.min(size.total));
+        while items.len() < size.total
             && let Some(key) = self.ready.pop_front()
         {
-            let limit = max_per_key.min(max - items.len());
+            let limit = size.per_key.min(size.total - items.len());
             let count = keys.get(key).map_or(limit, |key| key.batch_len(limit));
-            self.messages -= keys.take(key, count, now, &mut items).min(max_per_key);
+            // The key is no longer ready, so the messages that it keeps don't count either.
+            let waiting = keys.take(key, count, now, &mut items);
+            self.messages -= waiting.min(size.per_key);
         }
-        if let Some(first) = items.first().filter(|_| items.len() < max && max_per_key > 1) {
-            first.warn_if_capped(max, false);
+        if let Some(first) = items.first().filter(|_| items.len() < size.total && size.per_key > 1) {
+            first.warn_if_capped(size.total, /* is_full_run */ false);
         }
-        (self.oldest, self.last_start) = (None, now);
+        self.lingering = Lingering::Unknown;
+        self.last_start = now;
         self.running_batches += 1;
         let shared = Arc::clone(&keys.shared);
         let queues = Arc::clone(&keys.queues);
@@ -120,74 +162,66 @@ impl ReadyKeys for Batches {
         let (Some(key), Some(head)) = (keys.get(index), keys.head(index)) else { return false };
         let partition = self.partitions.entry(PartitionId::of(key)).or_default();
         partition.ready.push_back(index);
-        partition.messages += key.waiting.len().min(self.max_per_key);
-        partition.oldest = partition.oldest.min(Some(head.lingers_from));
+        partition.messages += key.waiting.len().min(self.size.per_key);
+        if let Lingering::Since(start) = &mut partition.lingering {
+            *start = head.lingers_from.min(*start);
+        }
         true
     }
 
     fn record_arrival(&mut self, key: &Key) {
         // A key that was added has a message already.
-        if self.max_per_key > 1 {
+        if self.size.per_key > 1 {
             self.partitions.entry(PartitionId::of(key)).or_default().messages += 1;
         }
     }
 
     fn record_batch_end(&mut self, id: &PartitionId) {
-        self.partitions.get_mut(id).into_iter().for_each(|partition| partition.running_batches -= 1);
+        if let Some(partition) = self.partitions.get_mut(id) {
+            partition.running_batches -= 1;
+        }
     }
 
     fn retain(&mut self, keys: &mut Keys, stays: fn(&mut Keys, usize) -> bool) {
         self.partitions.retain(|_, partition| {
             partition.ready.retain(|&key| stays(keys, key));
-            let lengths = partition
-                .ready
-                .iter()
-                .filter_map(|&key| Some(keys.get(key)?.waiting.len().min(self.max_per_key)));
-            (partition.messages, partition.oldest) = (lengths.sum(), None);
-            partition.messages > 0
-                || partition.running_batches > 0
-                || partition.slot_request == SlotRequest::Waiting
+            let ready = partition.ready.iter().filter_map(|&key| keys.get(key));
+            partition.messages = ready.map(|key| key.waiting.len().min(self.size.per_key)).sum();
+            partition.lingering = Lingering::Unknown;
+            partition.is_in_use()
         });
     }
 
     fn start(&mut self, keys: &mut Keys, now: Duration) -> Option<Duration> {
-        let max_delay = max_delay(&keys.shared, self.max);
+        let max_delay = max_delay(&keys.shared, self.size.total);
         let has_room = keys.shared.flow.batches.window.has_room(now);
-        let start = |(id, partition): (&PartitionId, &mut Partition)| {
-            let is_granted = partition.slot_request == SlotRequest::Granted;
-            if is_granted {
-                partition.slot_request = SlotRequest::None;
+        let mut next_due_at: Option<Duration> = None;
+        for (id, partition) in &mut self.partitions {
+            let has_turn = partition.turn == Turn::HasCome;
+            if has_turn {
+                partition.turn = Turn::NotNeeded;
             }
-            while partition.messages >= self.max {
-                partition.start(id.clone(), keys, (self.max, self.max_per_key), now);
+            while partition.messages >= self.size.total {
+                partition.start(id.clone(), keys, self.size, now);
             }
-            let due_at = partition.due_at(keys, self.linger, max_delay)?;
-            if now < due_at {
-                return Some(due_at);
-            }
+            let Some(due_at) = partition.due_at(keys, self.linger, max_delay) else { continue };
             let has_slot = partition.running_batches == 0 || keys.shared.slots.available_permits() > 0;
-            if is_granted || (has_slot && has_room) {
-                partition.start(id.clone(), keys, (self.max, self.max_per_key), now);
-            } else if partition.slot_request == SlotRequest::None {
-                partition.slot_request = SlotRequest::Waiting;
-                let shared = Arc::clone(&keys.shared);
-                let id = id.clone();
-                self.slot_requests.push(Box::pin(async move {
-                    drop(shared.fair_slots.acquire(shared.fair_slots.queue(&id.lane)).await);
-                    drop(shared.acquire_batch_slot().await);
-                    id
-                }));
+            if now < due_at {
+                next_due_at = Some(next_due_at.map_or(due_at, |earliest| earliest.min(due_at)));
+            } else if has_turn || (has_slot && has_room) {
+                partition.start(id.clone(), keys, self.size, now);
+            } else if partition.turn == Turn::NotNeeded {
+                partition.turn = Turn::Waiting;
+                self.turns.push(Box::pin(wait_for_turn(Arc::clone(&keys.shared), id.clone())));
             }
-            None
-        };
-        self.partitions.iter_mut().filter_map(start).min()
+        }
+        next_due_at
     }
 
     async fn slot_freed(&mut self) {
-        let Some(id) = self.slot_requests.next().await else { return std::future::pending().await };
-        self.partitions
-            .get_mut(&id)
-            .into_iter()
-            .for_each(|partition| partition.slot_request = SlotRequest::Granted);
+        let Some(id) = self.turns.next().await else { return std::future::pending().await };
+        if let Some(partition) = self.partitions.get_mut(&id) {
+            partition.turn = Turn::HasCome;
+        }
     }
 }

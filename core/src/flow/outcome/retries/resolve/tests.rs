@@ -7,12 +7,12 @@ use crate::policy::{Backoff, PolicyBuilder};
 const HOUR: Duration = Duration::from_secs(3600);
 
 const SHARED: StoreSupport =
-    StoreSupport { name: "test", has_queue: true, is_persistent: true, is_shared: true, is_embedded: false };
+    StoreSupport { name: "test", queue: QueueSupport::Persistent, is_shared: true, is_embedded: false };
 const EMBEDDED: StoreSupport = StoreSupport { is_shared: false, is_embedded: true, ..SHARED };
-const TMPFS: StoreSupport = StoreSupport { is_persistent: false, ..EMBEDDED };
+const TMPFS: StoreSupport = StoreSupport { queue: QueueSupport::Volatile, ..EMBEDDED };
 const MEMORY: StoreSupport = StoreSupport { is_embedded: false, ..TMPFS };
-const UNSYNCED: StoreSupport = StoreSupport { is_persistent: false, ..SHARED };
-const NO_QUEUE: StoreSupport = StoreSupport { has_queue: false, ..SHARED };
+const UNSYNCED: StoreSupport = StoreSupport { queue: QueueSupport::Volatile, ..SHARED };
+const NO_QUEUE: StoreSupport = StoreSupport { queue: QueueSupport::None, ..SHARED };
 
 /// Describes where a failed message waits, and what ends its retries.
 fn describe(policy: PolicyBuilder, choices: RetryChoices, runner: Runner, store: StoreSupport) -> String {
@@ -37,8 +37,8 @@ fn describe(policy: PolicyBuilder, choices: RetryChoices, runner: Runner, store:
         (resolved.durable.is_some_and(|durable| durable.dead_letter_holds_key), "holds".to_owned()),
         (resolved.breaker.is_some(), "breaker".to_owned()),
         (is_durable && resolved.has_own_backoff, "own backoff".to_owned()),
-        (is_durable && !resolved.wakes_early, "no early retries".to_owned()),
-        (is_durable && !resolved.wakes_at_start, "none at a start".to_owned()),
+        (is_durable && resolved.early_retries != EarlyRetries::Always, "no early retries".to_owned()),
+        (is_durable && resolved.early_retries == EarlyRetries::Never, "none at a start".to_owned()),
     ];
     let parts: Vec<_> = parts.into_iter().filter_map(|(applies, part)| applies.then_some(part)).collect();
     parts.join(", ")
@@ -51,9 +51,9 @@ fn settings_resolve_as_the_table_says() {
     let retries = DurableRetries::default();
     let with = |retries| RetryChoices { durable: Some(Some(retries)), ..unset };
     let off = RetryChoices { durable: Some(None), ..unset };
-    let strict = |choices| RetryChoices { is_strict: true, ..choices };
+    let strict = |choices| RetryChoices { order: AskedOrder::Strict, ..choices };
     let breaker = |breaker| RetryChoices { breaker: Some(breaker), ..unset };
-    let ordered = |choices| RetryChoices { asks_for_order: true, ..choices };
+    let ordered = |choices| RetryChoices { order: AskedOrder::Keys, ..choices };
     let discarding = RetryChoices { may_lose_dead_letters: true, ..unset };
     let no_holds = retries.dead_letter_holds_key(false);
     let no_capacity = Bound { messages: 0, bytes: 1 };
