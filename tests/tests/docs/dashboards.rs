@@ -27,7 +27,7 @@ const VALUES: [[&str; 5]; 7] = [
         "\n    ];",
     ],
     ["einmal_health_issue", "severity", "core/src/health.rs", "const fn label", "\n    }"],
-    ["einmal_answered_total", "answer", "core/src/worker/reports/summary.rs", "const ALL", "];"],
+    ["einmal_answered_total", "answer", "core/src/worker/state/counters.rs", "const ALL", "];"],
     [
         "einmal_http_webhooks_refused_total",
         "reason",

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use einmal_app::store;
+use einmal_app::{Policy, store};
 
 use super::on_brokers;
 use super::rig::{Broker, Fault, Kind, Ledger, Order, Setup};
 use crate::brokers::dead_letters;
-use crate::common::Running;
+use crate::common::{Running, TIMEOUT};
 
 on_brokers!(retry_holds_the_later_ones_and_a_dead_letter_does_not);
 async fn retry_holds_the_later_ones_and_a_dead_letter_does_not(kind: Kind) {
@@ -38,4 +38,33 @@ async fn retry_holds_nothing_in_a_topic_with_several_partitions() {
     ledger.until_done(9).await;
     running.stop().await.unwrap();
     assert_eq!(ledger.done(), Vec::from_iter(1..10));
+}
+
+/// Runs 20 messages without a key through a batch handler under `order_by_key`, and returns the sizes of its batches.
+/// A batch that lingers to fill up does so until the test has timed out.
+async fn batch_sizes(broker: &Broker, ledger: &Arc<Ledger>) -> Vec<usize> {
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let store = Arc::new(store::sled(&folder).await.unwrap());
+    let policy = Policy::builder().batch(20, TIMEOUT).build().unwrap();
+    let setup = Setup { order: Order::ByKey, policy, takes_batches: true, ..Setup::default() };
+    broker.publish(0..20, 1).await;
+    let running = Running::start(broker.service(ledger, setup)(store));
+    ledger.until_done(20).await;
+    running.stop().await.unwrap();
+    ledger.batch_sizes.lock().unwrap().clone()
+}
+
+on_brokers!(batch_that_continues_after_a_failure_has_one_message);
+async fn batch_that_continues_after_a_failure_has_one_message(kind: Kind) {
+    let Some(broker) = Broker::start(kind, 1).await else { return };
+    let ledger = Ledger::with([(0, Fault::FailsOnce)]);
+    let sizes = batch_sizes(&broker, &ledger).await;
+    assert_eq!(ledger.done(), Vec::from_iter(0..20));
+    assert_eq!(sizes, [1; 21]);
+}
+
+#[tokio::test]
+async fn records_of_a_topic_with_several_partitions_share_a_batch() {
+    let Some(broker) = Broker::start(Kind::Kafka, 2).await else { return };
+    assert_eq!(batch_sizes(&broker, &Ledger::with([])).await, [20]);
 }

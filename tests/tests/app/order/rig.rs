@@ -49,6 +49,8 @@ pub(super) enum Order {
 pub(super) struct Setup {
     pub(super) order: Order,
     pub(super) policy: Policy,
+    /// Whether the handler takes batches, and continues after a failure.
+    pub(super) takes_batches: bool,
     pub(super) deliveries: Option<usize>,
     /// How long the broker waits for a silent consumer.
     pub(super) silence: Option<Duration>,
@@ -141,8 +143,12 @@ fn consume<K: Source>(
     let limits =
         Limits { deliveries: setup.deliveries.unwrap_or(Limits::default().deliveries), ..Limits::default() };
     let consumer = consumer.configure(move |builder| builder.limits(limits));
-    Service::builder(store)
-        .consume(consumer.id_at("/id").policy(setup.policy), handler(book).with_state(ledger))
+    let consumer = consumer.id_at("/id").policy(setup.policy);
+    if setup.takes_batches {
+        Service::builder(store).consume(consumer, handler(book_each).with_state(ledger))
+    } else {
+        Service::builder(store).consume(consumer, handler(book).with_state(ledger))
+    }
 }
 
 /// What the handler does with one message.
@@ -159,6 +165,7 @@ pub(super) struct Ledger {
     pub(super) faults: watch::Sender<HashMap<u32, Fault>>,
     /// The number of each message that has started.
     pub(super) runs: Mutex<Vec<u32>>,
+    pub(super) batch_sizes: Mutex<Vec<usize>>,
     /// The number of each message, at its first effect.
     done: Mutex<Vec<u32>>,
 }
@@ -194,6 +201,18 @@ impl Ledger {
         assert_eq!(HashSet::<u32>::from_iter(self.done()), HashSet::from_iter(0..count));
         assert_eq!(by_key(self.done()), by_key(Vec::from_iter(0..count)));
     }
+}
+
+async fn book_each(
+    batch: Vec<Json<Value>>,
+    State(ledger): State<Arc<Ledger>>,
+) -> Result<Vec<Result<(), Failure>>, Failure> {
+    ledger.batch_sizes.lock().unwrap().push(batch.len());
+    let mut results = Vec::new();
+    for message in batch {
+        results.push(book(message, State(Arc::clone(&ledger))).await);
+    }
+    Ok(results)
 }
 
 async fn book(Json(message): Json<Value>, State(ledger): State<Arc<Ledger>>) -> Result<(), Failure> {
