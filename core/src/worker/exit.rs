@@ -22,7 +22,7 @@ use crate::worker::state::wait_state::Wait;
 /// What is left to do for a message after the flow has decided about it.
 pub(in crate::worker) enum Exit {
     Settle(Settlement),
-    /// It is a dead letter, whose key needs a placeholder in the store.
+    /// It is a dead letter, whose key needs a placeholder in the store. A stored message's own entry becomes that.
     HoldKey(Settled),
     /// It must wait, and may move into the store for that.
     HandOver {
@@ -42,12 +42,9 @@ enum Ground {
 
 impl Exit {
     pub(in crate::worker) fn new(item: &InFlight, disposition: Disposition) -> Self {
-        // A stored message needs neither write: its own entry waits, or stays as the placeholder.
         let has_handovers = || item.shared.handovers_for(item).is_some();
         match disposition {
-            Disposition::Settle(settled) if holds_key(item, &settled) && has_handovers() => {
-                Self::HoldKey(settled)
-            }
+            Disposition::Settle(settled) if holds_key(item, &settled) => Self::HoldKey(settled),
             Disposition::Settle(settled) => Self::Settle(Settlement(Ground::Outcome(settled))),
             Disposition::Later { why, retry_after } if has_handovers() => Self::HandOver { why, retry_after },
             Disposition::Later { why, retry_after } => Self::Wait(Wait::Later { why, retry_after }),
@@ -55,9 +52,9 @@ impl Exit {
         }
     }
 
-    /// Returns whether it may add an entry to the store's queue. All earlier messages of its key must then have a
-    /// durable outcome or an entry, because the new entry would make them its followers.
-    pub(in crate::worker) const fn may_store(&self) -> bool {
+    /// Returns whether it may block its key in the store's queue. All earlier messages of that key must then have a
+    /// durable outcome or an entry of their own, because they would otherwise wait for it.
+    pub(in crate::worker) const fn may_block_key(&self) -> bool {
         matches!(self, Self::HoldKey(_) | Self::HandOver { .. })
     }
 

@@ -81,8 +81,8 @@ fn next_step(facts: Facts) -> Step {
     let belongs_in_store = facts.key == KeyState::Held || facts.must_leave_broker;
     match facts.key {
         KeyState::NotLoaded => Step::LoadHeldKeys,
+        KeyState::NotLookedUp if facts.recovers || belongs_in_store => Step::LookUpKey,
         _ if belongs_in_store && facts.id != IdState::Missing => step_towards_store(facts),
-        KeyState::NotLookedUp if facts.recovers => Step::LookUpKey,
         KeyState::NotLookedUp => Step::ClaimAndLookUp,
         KeyState::Free | KeyState::Held => Step::Claim,
     }
@@ -173,6 +173,7 @@ mod tests {
             (Facts { id: Missing, ..follower }, Step::Claim),
             (Facts { was_refused: true, ..follower }, Step::ClaimAfterRefusal),
             (near_limit, Step::LeaveBroker),
+            (Facts { key: NotLookedUp, ..near_limit }, Step::LookUpKey),
             (Facts { id: Pending, ..near_limit }, Step::Identify),
             (Facts { was_refused: true, ..near_limit }, Step::ClaimAfterRefusal),
             // Its key was released after the refusal.

@@ -10,7 +10,8 @@ use crate::worker::state::in_flight::InFlight;
 use crate::worker::state::wait_state::Wait;
 use crate::worker::wait::in_place::{Obstacle, RETRY_AFTER, RETRY_AFTER_FULL};
 
-/// Holds the key of `item`, or returns how the delivery must wait for another try.
+/// Holds the key of `item`, or returns how the delivery must wait for another try. A stored message needs nothing
+/// here, because its ack turns its entry into the placeholder.
 pub(in crate::worker) async fn hold_key(item: &mut InFlight) -> Result<(), Wait> {
     let shared = &*Arc::clone(&item.shared);
     let Some(handovers) = shared.handovers_for(item) else { return Ok(()) };

@@ -201,7 +201,7 @@ impl Lane<'_> {
             // keys, and a run of failures would claim each message many times.
             Handled::Decided(disposition) => {
                 let exit = Exit::new(head, disposition);
-                if exit.may_store() && !pipeline.drain_to(0).await {
+                if exit.may_block_key() && !pipeline.drain_to(0).await {
                     return Some(Blocked::TurnEnds);
                 }
                 let settlement = match exit.finish(head, Order::Strict).await {

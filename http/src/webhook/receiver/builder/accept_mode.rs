@@ -18,7 +18,7 @@ impl WebhookReceiverBuilder {
     /// Sets the queue capacity in [`accept`](Self::build_accepting) mode, by default a million events and 1 GiB.
     ///
     /// A warning is logged when the queue is half full, and senders get 503 when it is full. For a sender that does
-    /// not [retry](Provider::comes_back), the queue may grow to twice this capacity.
+    /// not [retry](crate::webhook::Provider::comes_back), the queue may grow to twice this capacity.
     ///
     /// A webhook from such a sender that is still refused, for example by a full store, is logged and counted as lost.
     #[doc(alias = "capacity")]

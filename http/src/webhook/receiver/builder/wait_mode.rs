@@ -18,7 +18,7 @@ impl WebhookReceiverBuilder {
     ///
     /// # Errors
     /// Fails if a setting is out of range or not supported by the store. It also fails if the sender, like GitHub,
-    /// neither [retries](Provider::comes_back) nor [reads](Provider::reading) the handler's result.
+    /// neither [retries](crate::webhook::Provider::comes_back) nor [reads](crate::webhook::Provider::reading) the handler's result.
     pub fn build<S: DedupStore, H: Handler>(
         self,
         store: S,

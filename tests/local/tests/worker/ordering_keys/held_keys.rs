@@ -1,8 +1,11 @@
 //! Tests of `dead_letter_holds_key`.
 
 use einmal::__private::{describe_holders, describe_overtaken};
+use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Token, Transition};
 use einmal::jobs::Enqueued;
 use einmal::operator::{Decided, Decision, RetryAction};
+use einmal::store::queue::{ListKind, QueueName};
+use einmal::{DedupKey, FailReason, MessageId, Policy, Scope};
 use einmal_test_support::logs::TraceCapture;
 use einmal_testkit::{Fault, Method};
 
@@ -170,6 +173,33 @@ async fn key_is_held_whichever_write_fails() {
             assert_eq!(world.done_after(10).await, "a1 a2", "{fault:?} at call {call}, broker: {has_broker}");
         }
     }
+}
+
+#[tokio::test]
+async fn failed_job_becomes_a_placeholder_only_behind_durable_outcomes() {
+    let world = World::new();
+    world.enqueue("a0 a2").await;
+    // A worker has died between the dead letter of `a2` and its placeholder.
+    let key = DedupKey::new(Scope::new("jobs:q").unwrap(), MessageId::new("a2").unwrap());
+    let rules = Policy::default().rules();
+    let request =
+        ClaimRequest { key, token: Token::random(), fingerprint: None, rules, started: true, group: None };
+    let ClaimAnswer::Acquired(claim) = world.store.claim(request).await.unwrap() else {
+        panic!("not claimed")
+    };
+    for transition in
+        [Transition::Fail(Failing::ForGood(FailReason::Rejected("no".into()))), Transition::DeadLettered]
+    {
+        world.store.settle(&claim, transition).await.unwrap();
+    }
+
+    world.store.faults().settles_down(true);
+    let _worker = world.job_worker(holding());
+    assert_eq!(world.done_after(1).await, "a0");
+    let queue = QueueName::new("jobs:q").unwrap();
+    let waiting = world.store.queue().unwrap().list(&queue, ListKind::Waiting, None, 9).await.unwrap();
+    let errors = Vec::from_iter(waiting.entries.into_iter().map(|entry| entry.history.last_error));
+    assert_eq!(errors, [None, None], "the outcome of `a0` is not stored yet");
 }
 
 #[tokio::test]
