@@ -293,6 +293,10 @@ impl<R: Run, M: for<'a> Middleware<'a>> Run for LayeredRun<R, M> {
         self.0.inner.may_succeed_after_failure()
     }
 
+    fn skip(&self, delivery: &einmal::Delivery) -> Option<Failure> {
+        self.0.inner.skip(delivery)
+    }
+
     fn uses_transactions(&self) -> bool {
         self.0.inner.uses_transactions()
     }

@@ -77,7 +77,7 @@ pub struct Router<Routes = NoRoutes, Fallback = NeedsUnknownOrFallback> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Unknown {
-    /// Settles the message without storing an outcome. It waits for its turn under a
+    /// Settles the message without storing an outcome. In a `Service`, it needs no ID. It waits for its turn under a
     /// [rate limit](crate::Consumer::rate_limit), but does not count against it, unless a layer wraps the router.
     Skip,
     /// Retries the message, because a newer version of the program may know its type. As for an
@@ -231,12 +231,14 @@ impl<Routes, Fallback> Router<Routes, Fallback> {
     /// Returns the index of the message's route.
     fn select(&self, context: &Context) -> Result<Option<usize>, Failure> {
         match self.find(context.delivery())? {
-            Found::NoType(choice) => {
-                let reason = format!("{NO_TYPE} {} (see `Router::missing_type`)", self.selector);
-                Err(choice.failure(with_hint(reason, context.delivery())))
-            }
+            Found::NoType(choice) => Err(self.no_type(choice, context.delivery())),
             Found::Route(route) => Ok(route),
         }
+    }
+
+    fn no_type(&self, choice: Unknown, delivery: &Delivery) -> Failure {
+        let reason = format!("{NO_TYPE} {} (see `Router::missing_type`)", self.selector);
+        choice.failure(with_hint(reason, delivery))
     }
 }
 
@@ -459,6 +461,17 @@ impl Run for RouterRun {
                 route.unwrap_or(&self.0.fallback).route(delivery)
             }
             Ok(Found::NoType(_)) | Err(_) => Routed::Single,
+        }
+    }
+
+    fn skip(&self, delivery: &Delivery) -> Option<Failure> {
+        match self.0.find(delivery).ok()? {
+            Found::NoType(choice) => (choice == Unknown::Skip).then(|| self.0.no_type(choice, delivery)),
+            Found::Route(None) if self.1 == Some(Unknown::Skip) => Some(Failure::ignore()),
+            // A route or a fallback can be another router.
+            Found::Route(index) => {
+                index.and_then(|index| self.0.routes.get(index)).unwrap_or(&self.0.fallback).skip(delivery)
+            }
         }
     }
 

@@ -61,6 +61,7 @@ pub struct StoreError {
     /// Set if the message, or an outer error, already says what to do.
     omits_advice: bool,
     is_conflict: bool,
+    is_lock_timeout: bool,
     is_job_limit: bool,
     max_write: Option<std::num::NonZeroU32>,
     fits_as_dead_letter: bool,
@@ -77,6 +78,7 @@ impl StoreError {
             source: None,
             omits_advice: false,
             is_conflict: false,
+            is_lock_timeout: false,
             is_job_limit: false,
             max_write: None,
             fits_as_dead_letter: false,
@@ -101,6 +103,26 @@ impl StoreError {
     #[must_use]
     pub const fn is_conflict(&self) -> bool {
         self.is_conflict
+    }
+
+    /// For `einmal-postgres`: creates the error of a handler's own statement that has not got a lock. Its kind is
+    /// `Unavailable`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lock_timeout(message: impl Into<String>) -> Self {
+        Self { is_lock_timeout: true, ..Self::new(StoreErrorKind::Unavailable, message) }
+    }
+
+    pub(crate) const fn is_lock_timeout(&self) -> bool {
+        self.is_lock_timeout
+    }
+
+    /// For stores: returns an error of the same class whose `message` includes this one's, with its advice.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reworded(&self, message: impl Into<String>) -> Self {
+        let Self { kind, is_conflict, is_lock_timeout, .. } = *self;
+        Self { is_conflict, is_lock_timeout, ..Self::new(kind, message).without_advice() }
     }
 
     /// Marks the error as the limit of a job queue, which stops only the handlers that send to it.

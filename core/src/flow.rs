@@ -34,7 +34,7 @@ mod store_client;
 pub(crate) mod write;
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use self::admission::control;
 use self::claim::single_write;
@@ -47,7 +47,7 @@ use self::outcome::retries;
 use self::positions::Positions;
 use self::rewind_state::RewindCell;
 use crate::clock::Clock;
-use crate::handler::Recover;
+use crate::handler::{Recover, Run};
 use crate::message::identify::Identifier;
 use crate::mode::ModeSwitch;
 use crate::outbox::OutboxMonitor;
@@ -92,6 +92,8 @@ pub(crate) struct Flow {
     pub(crate) identifier: Identifier,
     /// Identifies the messages that an adapter stores as jobs, in the same way as the adapter does.
     pub(crate) intake_identifier: OnceLock<Identifier>,
+    /// Says which messages need no ID. It is weak, because a handler can own its store, which a flow must not keep open.
+    pub(crate) handler: Option<Weak<dyn Run>>,
     /// Detects a scope that receives messages from several origins, whose IDs could collide.
     pub(crate) origins: Tracker,
 

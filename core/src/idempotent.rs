@@ -168,8 +168,10 @@ impl<S: DedupStore, H> Idempotent<S, H> {
 
 impl<S: DedupStore, H: Run> Idempotent<S, H> {
     fn checked(store: Arc<S>, handler: H, settings: Settings) -> Result<Self, InvalidSetting> {
-        let flow = erased::checked_flow(Arc::<S>::clone(&store), &handler, settings)?;
-        Ok(Self { flow, store, handler: Arc::new(handler) })
+        let handler = Arc::new(handler);
+        let flow =
+            erased::checked_flow(Arc::<S>::clone(&store), &(Arc::<H>::clone(&handler) as _), settings)?;
+        Ok(Self { flow, store, handler })
     }
 
     /// For adapters that have their own kind of handler.

@@ -170,9 +170,7 @@ pub mod __private {
     pub use crate::health::{HealthIssue, IssueKind, IssueText, QueueIssueKind};
     pub use crate::idempotent::erased::ErasedIdempotent;
     pub use crate::jobs::dead_letters::identify_dead_letters;
-    pub use crate::jobs::decode::{
-        JobDecoder, duplicate_counter, enqueue_events, holds_keys, job_without_id,
-    };
+    pub use crate::jobs::decode::{JobDecoder, MissingIds, duplicate_counter, enqueue_events};
     pub use crate::jobs::failed_message::read_failed_message;
     pub use crate::jobs::hook::{dead_letter_hook, hooked_destination, with_dead_letter_hook};
     pub use crate::jobs::intake::{declare_unattended, warn_if_store_is_too_small};
@@ -236,6 +234,7 @@ pub mod __private {
     pub use crate::process_state::server::{
         ServerId, may_call_server, on_server, report_server, reported_server, required_server,
     };
+    pub use crate::process_state::write_checks::{SafeWrites, WriteChecks};
     pub use crate::settings::{
         ask_for_order, clock_of, discard_dead_letters, for_harness, ignore_ordering_key,
         warn_if_offsets_are_needed,

@@ -10,6 +10,7 @@
 //! - `forecast` warns hours before the store is full.
 //! - `growth` records the rate of new IDs, from which `projection` derives the steady size days ahead.
 //! - `writes` tracks outcomes that are not stored yet.
+//! - `write_checks` says which confirmed writes a failover or a slow sync can still lose.
 //! - `closing` lets a service wait for the other users of its store.
 //! - `endpoints` tracks and reports the handlers that run while an HTTP client waits, and reports stopped consumers.
 //! - `origins` detects scopes that receive messages from several sources.
@@ -34,6 +35,7 @@ pub(crate) mod server;
 mod step_durability;
 pub(crate) mod step_sweep;
 mod tracked_store;
+pub(crate) mod write_checks;
 pub(crate) mod writes;
 
 use std::collections::{HashMap, HashSet};
@@ -93,6 +95,9 @@ struct State {
     reported_orphans: Mutex<HashSet<QueueName>>,
     is_unattended: AtomicBool,
     syncs_late: AtomicBool,
+    write_checks: write_checks::WriteChecks,
+    /// Zero if it is unknown, or there is no limit.
+    max_memory: AtomicU64,
     connections: AtomicU64,
 }
 
@@ -127,6 +132,28 @@ impl LocalState {
 
     pub(crate) fn syncs_late(&self) -> bool {
         self.0.syncs_late.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a write can be lost although the store has confirmed it, so that the ack of a stored message waits.
+    pub(crate) fn delays_acks(&self) -> bool {
+        self.syncs_late() || self.0.write_checks.safe_writes().is_some()
+    }
+
+    /// For `einmal-redis`: returns where its periodic check reports which writes are safe.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn write_checks(&self) -> &write_checks::WriteChecks {
+        &self.0.write_checks
+    }
+
+    /// For `einmal-redis`: records the server's `maxmemory`.
+    #[doc(hidden)]
+    pub fn record_max_memory(&self, bytes: u64) {
+        self.0.max_memory.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn max_memory(&self) -> Option<u64> {
+        Some(self.0.max_memory.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
     /// For `einmal-redis`: records a new connection before its first call, because its server may have restarted.

@@ -77,6 +77,13 @@ impl DecodedEntry {
         })
     }
 
+    /// Returns the order hash that this job has in `queue` when it is not being redriven.
+    pub(crate) fn job_order(&self, queue: &QueueName) -> Option<u64> {
+        let (key, _) = self.key_and_fingerprint.as_ref()?;
+        let prefix = job_key_prefix(queue, key.scope());
+        Some(xxhash_rust::xxh3::xxh3_64(&[prefix.as_bytes(), self.delivery.key()?].concat()))
+    }
+
     pub(crate) fn read(queue: &QueueName, body: &[u8]) -> Option<Self> {
         let content = Content::decode(body)?;
         if content.address.as_deref() == Some(dead_letter::ADDRESS) {

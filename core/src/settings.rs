@@ -469,6 +469,7 @@ impl Settings {
                 has_warned_of_envelope: false.into(),
             },
             intake_identifier: Default::default(),
+            handler: None,
             queue,
             origins,
             recover: self.recover,

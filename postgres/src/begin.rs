@@ -23,7 +23,7 @@ use crate::handler_rollback::set_number;
 use crate::isolation::Isolation;
 use crate::pipeline::{ReadyStatement, pipeline};
 use crate::pool::Connections;
-use crate::server::ServerInfo;
+use crate::server::{CLIENT_CHECK_INTERVAL, ServerInfo};
 use crate::session::PooledSession;
 use crate::store::StoreInner;
 
@@ -96,10 +96,14 @@ impl TimeLimits {
     fn set_paused(self, scope: &str, user: &ServerInfo) -> String {
         let Self { statement, lock, paused_idle, .. } = self;
         let transaction = user.transaction_timeout.map(|_| format!("; SET {scope} transaction_timeout = 0"));
+        let client_check = user
+            .needs_client_check
+            .then(|| format!("; SET {scope} client_connection_check_interval = '{CLIENT_CHECK_INTERVAL}'"));
         format!(
             "SET {scope} idle_in_transaction_session_timeout = {paused_idle}; SET {scope} statement_timeout = {statement}; \
-             SET {scope} lock_timeout = {lock}; SET {scope} default_transaction_deferrable = off{}",
-            transaction.unwrap_or_default()
+             SET {scope} lock_timeout = {lock}; SET {scope} default_transaction_deferrable = off{}{}",
+            transaction.unwrap_or_default(),
+            client_check.unwrap_or_default()
         )
     }
 

@@ -218,6 +218,9 @@ pub(crate) fn handler_store_error(error: &tokio_postgres::Error, counts_as_attem
     if error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE) {
         return StoreError::conflict(describe(error));
     }
+    if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) {
+        return StoreError::lock_timeout(describe(error));
+    }
     let kind = if counts_as_attempt { StoreErrorKind::Misuse } else { StoreErrorKind::Unavailable };
     let converted = StoreError::new(kind, describe(error));
     match error.as_db_error().and_then(Refusal::from_db_error) {

@@ -149,6 +149,7 @@ pub mod __private {
     pub use crate::durability::COMMIT_LEVEL;
     pub use crate::error::{ErrorClass, error_class_of_sqlstate};
     pub use crate::handler_error::redacted_text;
+    pub use crate::server::{CLIENT_CHECK_INTERVAL, NEEDS_CLIENT_CHECK};
     pub use crate::silence::{find_hanging_commit, responds};
     pub use crate::stale::{STALE_PLAN, StaleStatements, end_session, has_older_statements, may_be_stale};
 }

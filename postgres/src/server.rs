@@ -29,6 +29,14 @@ pub(crate) fn timeout_millis(setting: &str) -> String {
     format!("(date_part('epoch', nullif(current_setting('{setting}', true), '0')::interval) * 1000)::int8")
 }
 
+/// An SQL condition that is true if the server should be told to notice a disconnected client during a statement. That
+/// statement would otherwise keep its locks from the next replica. A server on Windows refuses the setting, and so does
+/// PostgreSQL 14 anywhere but on Linux. A refusal would abort the handler's transaction.
+pub const NEEDS_CLIENT_CHECK: &str =
+    "current_setting('client_connection_check_interval', true) = '0' AND strpos(version(), 'linux') > 0";
+/// The value of `client_connection_check_interval` in that case.
+pub const CLIENT_CHECK_INTERVAL: &str = "1s";
+
 /// Selects `lz4` for this session if the server has it, and nobody has chosen a method. With the default, `pglz`,
 /// storing a large message takes much longer. A pooler, whose sessions are shared, ignores the option `einmal.store`.
 const PREFER_LZ4: &str = "SELECT set_config(name, 'lz4', false) FROM pg_settings
@@ -49,6 +57,7 @@ pub(crate) struct ServerInfo {
     pub(crate) statement_timeout: Option<u128>,
     pub(crate) lock_timeout: Option<u128>,
     pub(crate) transaction_timeout: Option<u128>,
+    pub(crate) needs_client_check: bool,
 }
 
 impl ServerInfo {
@@ -62,7 +71,7 @@ impl ServerInfo {
             "transaction_timeout",
         ];
         let sql = format!(
-            "SELECT {}, current_setting('default_transaction_isolation'), {},
+            "SELECT {}, current_setting('default_transaction_isolation'), {}, ({NEEDS_CLIENT_CHECK}) IS TRUE,
             CASE current_setting('einmal.store', true) WHEN 'on' THEN set_config('synchronous_commit', {COMMIT_LEVEL}, false) END",
             identity(),
             timeouts.map(timeout_millis).join(", ")
@@ -79,6 +88,7 @@ impl ServerInfo {
             statement_timeout: millis(3)?,
             lock_timeout: millis(4)?,
             transaction_timeout: millis(5)?,
+            needs_client_check: row.try_get(6)?,
         })
     }
 }

@@ -60,15 +60,17 @@ use crate::store::{PostgresStore, StoreInner};
 /// # Timeouts
 /// `time_limit` starts when the handler has its transaction. Waiting for a connection does not count as an attempt.
 /// A statement may run for `time_limit` (at least a second), or on an HTTP route for the lease. It waits for a lock
-/// for nine tenths of the lease or half of `time_limit`, whichever is shorter. After a lock timeout the handler runs
-/// again, any number of times, without counting an attempt.
+/// for nine tenths of the lease or half of `time_limit`, whichever is shorter. A lock timeout counts no attempt. If
+/// the run has lasted a second, a worker's message then waits in the store until its deadline, as after
+/// [`Failure::unavailable`](einmal::Failure::unavailable). A batch, a shared transaction, and a message that stays at its
+/// broker run again in place, any number of times.
 ///
 /// Your own `lock_timeout` stays in force, and so does a stricter `statement_timeout` or
 /// `idle_in_transaction_session_timeout`. They are read when a connection is opened. PostgreSQL 17's
 /// `transaction_timeout` applies from the first statement.
 ///
 /// Cancelling a handler also cancels its statement. Behind a pooler, or with an [`Inbox`](crate::Inbox), the statement
-/// instead holds its locks until the server ends it.
+/// instead holds its locks until the server ends it. A server on Linux does so a second after its client has disconnected.
 ///
 /// # Errors
 /// Return the errors of these methods with `?`. If the server or another transaction is at fault, as with a deadlock
@@ -466,6 +468,7 @@ impl TransactionalStore for PostgresStore {
             return Some(match is_usable || tx.counts_as_attempt(error_class_of_sqlstate(&state)) {
                 true => StoreError::new(StoreErrorKind::Misuse, text),
                 false if state == SqlState::T_R_SERIALIZATION_FAILURE.code() => StoreError::conflict(text),
+                false if state == SqlState::LOCK_NOT_AVAILABLE.code() => StoreError::lock_timeout(text),
                 false => StoreError::new(StoreErrorKind::Unavailable, text),
             });
         }
@@ -477,10 +480,7 @@ impl TransactionalStore for PostgresStore {
             tokio::time::timeout(PROBE_TIMEOUT, tx.run_for_handler(tx.client.batch_execute("SELECT")));
         let cause = probe.await.ok()?.err()?;
         let text = join_messages([error_chain(error), cause.to_string()].into_iter());
-        Some(match cause.is_conflict() {
-            true => StoreError::conflict(text),
-            false => StoreError::new(cause.kind(), text).without_advice(),
-        })
+        Some(cause.reworded(text))
     }
 
     /// Sends the statement without waiting for it. If it fails, so does every later statement.

@@ -12,6 +12,7 @@
 // The server checks:
 // - `check` validates a new link, and `monitor` repeats those checks periodically.
 // - `settings`, `memory` and `rollback` detect unsafe settings, a server that is filling up, and lost writes.
+// - `safe_writes` tracks which writes a replica has, and which are synced.
 // - `access` checks the user's permissions, and whether the server can run the scripts.
 // - `doctor` runs the same checks without starting a store.
 mod access;
@@ -28,6 +29,7 @@ mod memory;
 pub(crate) mod monitor;
 mod pipeline;
 mod rollback;
+mod safe_writes;
 mod script_run;
 mod sentinel;
 mod settings;

@@ -71,7 +71,8 @@ use crate::{expire, list, record};
 ///
 /// With `appendfsync everysec`, each outcome waits up to two seconds for the disk, and the store logs a warning and
 /// does not report itself as durable. Valkey 9.1 responds to `WAITAOF` before that sync has finished, so a message
-/// that moves into the store is acknowledged two seconds after its write.
+/// that moves into the store is acknowledged two seconds after its write at the earliest. If the server has a replica
+/// and `wait_for_replicas` is not set, that acknowledgement also waits for the replica, for up to a minute.
 ///
 /// A duplicate that reads a recent outcome also waits for the disk. A step's result is as durable as an outcome.
 ///

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use einmal::__private::{IssueKind, Reader, ReaderLease};
+use einmal::__private::{IssueKind, IssueText, Reader, ReaderLease};
 use einmal::Backoff;
 use einmal::check::Finding;
 use lapin::{Channel, Connection, Queue};
@@ -19,6 +19,8 @@ use crate::names;
 
 /// How often the broker is asked whether the queue and its consumer still exist.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// For how many polls a full prefetch must have no progress before a slow handler is blamed.
+const POLLS_WITHOUT_PROGRESS: u32 = 3;
 /// The pause after a poll that has failed.
 const POLL_BACKOFF: Backoff = Backoff::doubling(POLL_INTERVAL, Duration::from_secs(60));
 /// The pause after a poll that has cost the connection, which returns every prefetched message.
@@ -115,6 +117,7 @@ impl ConsumerState {
         let mut delayed = DelayedMessages::new(&self.config);
         let mut channel = None;
         let mut delivered = 0;
+        let mut full_polls = 0_u32;
         let mut has_caught_up = false;
         loop {
             sleep(POLL_INTERVAL).await;
@@ -145,7 +148,11 @@ impl ConsumerState {
             }
             let is_stuck = std::mem::replace(&mut delivered, subscription.delivered()) == delivered;
             let has_backlog = stats.as_ref().is_none_or(|stats| stats.message_count() > 0);
-            let problem = self.crowding(is_stuck && !subscription.has_capacity()).filter(|_| has_backlog);
+            let is_full = is_stuck && !subscription.has_capacity();
+            full_polls = if is_full { full_polls.saturating_add(1) } else { 0 };
+            let slow_key = || self.slow_key().filter(|_| full_polls >= POLLS_WITHOUT_PROGRESS);
+            let problem =
+                self.crowding(is_full).map(IssueText::from).or_else(slow_key).filter(|_| has_backlog);
             self.health.issue(IssueKind::AmqpWaiting).set_degraded(problem);
             let is_consuming =
                 tag.is_some() && tag == subscription.tag() && !self.stopping.intake.is_cancelled();
@@ -225,10 +232,27 @@ impl ConsumerState {
         (is_full && self.is_blocked_by_retries()).then(|| {
             format!(
                 "messages of {queue:?} that wait behind a retry fill the prefetch, so all other keys wait too: fix the \
-                 failure, set a larger prefetch, or let failed messages wait in a durable store, which \
-                 `strict_partition_order` rules out"
+                 failure, or set a larger prefetch. Failed messages wait in a durable store instead, unless the order is \
+                 strict or the retry queue is full"
             )
         })
+    }
+
+    /// Describes a prefetch that is full of messages which wait for running handlers of their keys.
+    fn slow_key(&self) -> Option<IssueText> {
+        let (age, key) = self.worker.as_ref()?.oldest_behind_idle_handlers()?;
+        let problem = format!(
+            "messages of {:?} that wait behind a running handler fill the prefetch, so all other keys wait although \
+             handlers are idle; the oldest message",
+            self.config.queue
+        );
+        let name = key.map(|key| format!(", {key},")).unwrap_or_default();
+        let advice = format!(
+            " has been in flight for {} s: give the handler's calls a timeout, lower `time_limit`, or set a larger \
+             prefetch",
+            age.as_secs()
+        );
+        Some(IssueText::from(problem).then_detail(name).then(advice))
     }
 
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float")]

@@ -8,7 +8,9 @@
 use std::time::Duration;
 
 use einmal::StepRow;
-use einmal_postgres::__private::{COMMIT_LEVEL, find_hanging_commit, has_older_statements};
+use einmal_postgres::__private::{
+    CLIENT_CHECK_INTERVAL, COMMIT_LEVEL, NEEDS_CLIENT_CHECK, find_hanging_commit, has_older_statements,
+};
 
 pub(super) const PROBE: &str = "SELECT id FROM einmal_step_results WHERE 1 = 0";
 pub(super) const SAVEPOINT: &str = "SAVEPOINT einmal_step";
@@ -166,7 +168,9 @@ impl Dialect {
             ),
             Self::Postgres => format!(
                 "SELECT set_config('einmal.step', 'open', true), \
-                     set_config('einmal.search_path', current_setting('search_path'), true); \
+                     set_config('einmal.search_path', current_setting('search_path'), true), \
+                     CASE WHEN {NEEDS_CLIENT_CHECK} THEN \
+                         set_config('client_connection_check_interval', '{CLIENT_CHECK_INTERVAL}', true) END; \
                  SELECT set_config(name, limited, true) \
                  FROM (VALUES ('lock_timeout', '{lock}s'), ('idle_in_transaction_session_timeout', '{idle}s')) \
                      AS timeouts (name, limited) \

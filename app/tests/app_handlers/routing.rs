@@ -1,6 +1,6 @@
 //! Routers.
 
-use einmal::{Delivery, Idempotent, MemoryStore, Scope, Settings, SledTx};
+use einmal::{Delivery, Idempotent, MemoryStore, Position, Scope, Settings, SledTx};
 use einmal_app::testing::{Harness, Outcome};
 use einmal_app::{Failure, IntoHandler, Message, MessageId, Plain, Router, Sender, State, Unknown, handler};
 
@@ -85,4 +85,29 @@ async fn type_with_two_routes_is_refused() {
     let run = router.into_run(&store);
     let refused = Idempotent::from_run(store, run, Settings::new(Scope::new("test").unwrap())).err().unwrap();
     assert!(refused.to_string().contains(r#"is set twice for "a""#), "{refused}");
+}
+
+const UNKNOWN: &str = r#"{"type":"viewed"}"#;
+const TYPELESS: &str = "{}";
+
+/// Asserts that of several messages without an ID, only these are skipped, and the others are dead-lettered.
+async fn assert_skips(router: impl IntoHandler<MemoryStore>, skipped: &[&str]) {
+    let test = Harness::new(router);
+    for payload in [UNKNOWN, r#"{"type":"paid"}"#, TYPELESS, "no JSON"] {
+        let expected = if skipped.contains(&payload) { Outcome::Skipped } else { Outcome::DeadLettered };
+        let message = Delivery::new(Position::in_log("orders", 0, 0), Some(payload.into()));
+        assert_eq!(test.process(&message).await, expected, "{payload}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_message_that_the_router_skips_needs_no_id() {
+    let orders = || Router::by_json_field("type").route("paid", handler(|| async {}));
+    let skipping = || orders().unknown(Unknown::Skip);
+    assert_skips(skipping(), &[UNKNOWN]).await;
+    assert_skips(Router::by_topic().route("orders", skipping()).unknown(Unknown::DeadLetter), &[UNKNOWN])
+        .await;
+    assert_skips(skipping().layer(tower::layer::util::Identity::new()), &[UNKNOWN]).await;
+    assert_skips(orders().missing_type(Unknown::Skip).unknown(Unknown::Retry), &[TYPELESS]).await;
+    assert_skips(orders().fallback(handler(|| async {})), &[]).await;
 }

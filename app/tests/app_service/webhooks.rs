@@ -341,3 +341,24 @@ async fn webhook_that_was_signed_before_compression_needs_a_layer_and_stays_boun
     assert_eq!(send(&app, large).await, 413);
     assert_eq!(runs.ids(), ["1"]);
 }
+
+#[tokio::test]
+async fn router_skips_an_accepted_event_without_an_id_but_no_webhook_that_is_not_decoded() {
+    let provider = Provider::custom("shop", |webhook| Ok(Verified::Event(webhook.id_at("/id"))));
+    let dead_letters = MemoryDeadLetters::default();
+    let receiver = WebhookReceiver::builder(provider, "orders").format(JsonArray::at("/events"));
+    let router = einmal_app::Router::by_json_field("type").route("paid", handler(|| async {}));
+    let service = Service::builder(MemoryStore::default()).accept_webhook(
+        "/orders",
+        receiver.dead_letters(dead_letters.clone()),
+        router.unknown(einmal_app::Unknown::Skip),
+    );
+    let (service, running) = service.start().await.unwrap();
+    for (body, expected) in
+        [(r#"{"events": [{"type": "viewed"}]}"#, 0), (r#"{"type": "batch", "events": 7}"#, 1)]
+    {
+        assert_eq!(request(&service.routes(), "POST /orders", &[], body).await.status, StatusCode::OK);
+        assert_eq!(dead_letters.published().len(), expected, "{body}");
+    }
+    running.run_until(async {}).await.unwrap();
+}

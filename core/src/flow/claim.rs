@@ -4,6 +4,7 @@ pub(crate) mod conflicts;
 pub(super) mod lease;
 pub(super) mod renewal;
 pub(crate) mod single_write;
+mod skipped;
 pub(super) mod stand_in;
 pub(crate) mod stored_content;
 pub(super) mod takeovers;

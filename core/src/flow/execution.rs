@@ -7,6 +7,7 @@ mod early_messages;
 pub(super) mod expiry;
 pub(super) mod isolation;
 pub(super) mod late_messages;
+mod lock_timeout;
 pub(crate) mod rebuild;
 pub(super) mod recover;
 pub(crate) mod replay;

@@ -159,6 +159,7 @@ impl Message {
     }
 
     fn assign_stand_in(&mut self, flow: &Flow, delivery: &Delivery, no_id: NoId) -> Identified {
+        let no_id = flow.unless_skipped(delivery, no_id);
         let Some(identity) = stand_in::assign(flow, self.with(delivery), &no_id) else { return Err(no_id) };
         self.stand_in = StandIn::Assigned(no_id.to_string().into());
         Ok(identity)
@@ -217,7 +218,7 @@ impl Message {
         self.identified.as_ref()?.as_ref().err()
     }
 
-    /// Returns whether the format or the tombstone policy is known to skip the message.
+    /// Returns whether the format, the router or the tombstone policy is known to skip the message.
     pub(crate) fn is_skipped(&self, flow: &Flow) -> bool {
         self.no_id().is_some_and(|no_id| flow.identifier.is_skipped_tombstone(no_id))
     }

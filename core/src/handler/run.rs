@@ -61,6 +61,12 @@ pub trait Run: Send + Sync + 'static {
         Routed::Single
     }
 
+    /// Returns the failure with which a router skips this message, if it does. Such a message needs no ID.
+    #[doc(hidden)]
+    fn skip(&self, _: &Delivery) -> Option<Failure> {
+        None
+    }
+
     /// Returns whether the handler's transactions run on a database server, and can commit transitions of several
     /// claims.
     #[doc(hidden)]
@@ -244,13 +250,8 @@ fn wrapped_outage(error: &(dyn Error + 'static)) -> Option<StoreError> {
     const MAX_DEPTH: usize = 32;
     let mut causes = std::iter::successors(error.source(), |&error| error.source()).take(MAX_DEPTH);
     let cause = causes.find_map(|cause| cause.downcast_ref::<StoreError>())?;
-    let chain = || ErrorChain::new(error).to_string();
-    (cause.kind() == StoreErrorKind::Unavailable && !error.is::<StoreError>()).then(|| {
-        match cause.is_conflict() {
-            true => StoreError::conflict(chain()),
-            false => StoreError::new(cause.kind(), chain()).without_advice(),
-        }
-    })
+    let is_outage = cause.kind() == StoreErrorKind::Unavailable && !error.is::<StoreError>();
+    is_outage.then(|| cause.reworded(ErrorChain::new(error).to_string()))
 }
 
 #[async_trait]

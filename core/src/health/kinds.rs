@@ -54,6 +54,7 @@ kinds! {
         SharedScope = "shared scope",
         Replicas = "replicas",
         HeldJobs = "held jobs",
+        MissedMessages = "missed messages",
         NoOrderingKeys = "no ordering keys",
         CompetingConsumers = "competing consumers",
         Redrive = "redrive",

@@ -45,7 +45,7 @@ impl ErasedIdempotent {
         handler: Arc<dyn Run>,
         settings: Settings,
     ) -> Result<Self, InvalidSetting> {
-        Ok(Self { flow: checked_flow(store, &*handler, settings)?, handler })
+        Ok(Self { flow: checked_flow(store, &handler, settings)?, handler })
     }
 
     /// For adapters that reject messages before they reach the handler.
@@ -81,12 +81,14 @@ impl ErasedIdempotent {
 /// Builds the flow, and checks that `handler` can run in it.
 pub(crate) fn checked_flow(
     store: Arc<dyn DedupStore>,
-    handler: &dyn Run,
+    handler: &Arc<dyn Run>,
     settings: Settings,
 ) -> Result<Arc<Flow>, InvalidSetting> {
     let chosen_mode = settings.inbox_mode;
     let inbox_mode = chosen_mode.unwrap_or_default();
     let mut flow = settings.flow(store)?;
+    flow.handler = Some(Arc::downgrade(handler));
+    let handler = &**handler;
     handler.check(&flow.policy)?;
     warn_of_unused_batching(&flow, handler);
     flow.tx.single_write = SingleWrite::new(&flow, inbox_mode, handler);

@@ -8,8 +8,7 @@ use crate::flow::Flow;
 use crate::flow::admission::decode;
 use crate::message::delivery::Delivery;
 use crate::message::fingerprint::Fingerprint;
-use crate::message::identify::NotNow;
-use crate::message::identify::{IdRule, Identify};
+use crate::message::identify::{IdRule, Identify, NoId, NotNow};
 use crate::message::stand_in::StandInId;
 use crate::worker::state::counters::DuplicateCounter;
 
@@ -33,26 +32,38 @@ pub async fn enqueue_events(
     jobs.write(events, Write::Divided).await?.into_iter().collect::<Option<_>>().ok_or_else(too_large)
 }
 
-/// Returns whether the dead letters of `worker` hold their ordering keys.
-#[must_use]
-pub fn holds_keys(worker: &JobWorker) -> bool {
-    worker.worker.flow().dead_letter_holds_key()
-}
-
 /// Returns the counter for the duplicates that never reach `worker`, because they are not enqueued.
 #[must_use]
 pub fn duplicate_counter(worker: &JobWorker) -> DuplicateCounter {
     worker.worker.duplicate_counter()
 }
 
-/// Returns the job with which an `event` without an ID waits for its turn, or `None` if the event has no key to hold. Its
-/// worker dead-letters it then, unless it finds an ID.
-#[must_use]
-pub fn job_without_id(event: &Delivery) -> Option<Job> {
-    let key = event.key().filter(|key| !key.is_empty())?;
-    let id = StandInId::new(event)?;
-    let job = Job::from_delivery(id.as_str(), event).with_guard(&id, event);
-    Some(job.compared_by(None).ordering_key(key))
+/// For adapters that enqueue jobs: decides what becomes of an event without an ID.
+#[derive(Debug)]
+pub struct MissingIds(Arc<Flow>);
+
+impl MissingIds {
+    /// Follows the handler and the settings of `worker`.
+    #[must_use]
+    pub fn new(worker: &JobWorker) -> Self {
+        Self(Arc::clone(worker.worker.flow()))
+    }
+
+    /// Returns whether the worker's router skips `event`, so that it needs no ID.
+    #[must_use]
+    pub fn skips(&self, event: &Delivery, no_id: &NoId) -> bool {
+        self.0.unless_skipped(event, no_id.clone()) == NoId::Skipped
+    }
+
+    /// Returns the job with which `event` waits for its turn, or `None` if its dead letter would hold no key. Its worker
+    /// dead-letters it then, unless it finds an ID.
+    #[must_use]
+    pub fn job(&self, event: &Delivery) -> Option<Job> {
+        let key = event.key().filter(|key| !key.is_empty() && self.0.dead_letter_holds_key())?;
+        let id = StandInId::new(event)?;
+        let job = Job::from_delivery(id.as_str(), event).with_guard(&id, event);
+        Some(job.compared_by(None).ordering_key(key))
+    }
 }
 
 /// For adapters that enqueue jobs: the format of a worker.

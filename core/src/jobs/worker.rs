@@ -179,7 +179,12 @@ pub(super) fn build(
         return Err(InvalidSetting::new("order", problem));
     }
     let mut settings = chosen.settings.mode(Mode::Enforce).for_jobs(name);
-    settings.retry_setup.may_lose_dead_letters |= !matches!(chosen.letters, Some(JobLetters::Store));
+    let keeps_dead_letters = match chosen.letters {
+        Some(JobLetters::Store) => true,
+        Some(JobLetters::To(_)) => false,
+        None => settings.stores_dead_letters,
+    };
+    settings.retry_setup.may_lose_dead_letters |= !keeps_dead_letters;
     let has_destination = matches!(chosen.letters, Some(JobLetters::To(_)));
     let settings = match chosen.letters {
         Some(JobLetters::Store) => store_dead_letters(settings),

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::audit::groups::Covered;
+use super::queues::holder_wakes::HeldOrders;
 use super::redrive::in_flight::OpenPlans;
 use super::{Actor, DeadLetterInfo, Operator, Result, Selection, Task, join_calls};
 use crate::clock::Timestamp;
@@ -151,11 +152,13 @@ impl Operator {
                 InFlight::Leave => OpenPlans::read(self, from).await?,
                 InFlight::Move => OpenPlans::default(),
             };
+            let held = HeldOrders::read(self, from, part.dead_letters.len()).await;
             let mut rows = self.rows_by_number(from, part.numbers());
             let mut remaining = part.dead_letters.iter().peekable();
             while remaining.peek().is_some() {
                 let left = plans.in_flight(self).await?;
                 let mut numbers = Vec::new();
+                let mut orders = Vec::new();
                 let mut writes = Vec::new();
                 let mut bytes = 0;
                 while let Some((number, _)) =
@@ -169,6 +172,7 @@ impl Operator {
                     let order = Content::decode(&body).unwrap_or_default().order_hash(row.id);
                     bytes += body.len();
                     numbers.push(row.number);
+                    orders.extend(held.get(row.id));
                     let entry = Entry { queue, id: row.id, order, delay: Duration::ZERO, body };
                     writes.push(self.call(self.queue()?.bury(
                         entry,
@@ -178,6 +182,7 @@ impl Operator {
                 }
                 join_calls(writes).await?;
                 moved += self.store.remove_rows(from, &numbers).await?;
+                self.wake_held_keys(from, orders).await;
                 self.report_progress(Task::Moving, done, selection.len() as u64);
             }
             self.store.remove_rows(from, &part.duplicates).await?;

@@ -10,6 +10,7 @@ mod erase;
 pub(crate) mod followers;
 pub(crate) mod held_jobs;
 pub(crate) mod held_keys;
+pub(crate) mod holder_wakes;
 pub(crate) mod holders;
 mod inspect;
 pub(crate) mod locate;

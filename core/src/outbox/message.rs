@@ -73,8 +73,7 @@ pub(crate) struct Content {
     /// Set for one event of several. It is stored after the other fields, and only if it is set.
     #[serde(skip)]
     pub(crate) part: Option<Box<Part>>,
-    /// Whether `key` orders the message. `ordering_key` is then unset, so that its dead letter holds nothing, under a
-    /// relay of any version. It is stored as [`KEY_ORDER_SUFFIX`].
+    /// Whether `key` orders the message. `ordering_key` is then unset. It is stored as [`KEY_ORDER_SUFFIX`].
     #[serde(skip)]
     pub(crate) is_ordered_by_key: bool,
 }
@@ -262,7 +261,7 @@ impl Message {
     /// Sets the Kafka record key, or the message group of an SQS FIFO queue.
     ///
     /// It is also the ordering key, unless you call [`in_order_of`](Message::in_order_of) or
-    /// [`unordered`](Message::unordered). Unlike with `in_order_of`, later messages overtake a dead letter.
+    /// [`unordered`](Message::unordered). Its dead letter then holds back the later messages with this key.
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.content.key = Some(Bytes::copy_from_slice(key.as_ref()));
         self
@@ -329,8 +328,12 @@ impl Content {
     /// Returns the [order hash](crate::store::queue::Entry::order) of the entry `id` with this content. It is stored and
     /// compared between processes, so it must never change.
     pub(crate) fn order_hash(&self, id: EntryId) -> u64 {
-        let key = if self.is_ordered_by_key { &self.key } else { &self.ordering_key };
-        xxh3_64(key.as_deref().unwrap_or(id.as_bytes()))
+        xxh3_64(self.effective_ordering_key().unwrap_or(id.as_bytes()))
+    }
+
+    /// Returns the key that orders the message, which may be its record key.
+    pub(crate) fn effective_ordering_key(&self) -> Option<&[u8]> {
+        if self.is_ordered_by_key { self.key.as_deref() } else { self.ordering_key.as_deref() }
     }
 
     pub(crate) fn encode(&self) -> Option<Bytes> {

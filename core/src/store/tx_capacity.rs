@@ -10,7 +10,7 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -28,8 +28,9 @@ const MAX_PASSING: u64 = 128;
 /// No slot is reserved out of fewer than this many, so that a consumer can still use two.
 const MIN_SLOTS_TO_RESERVE: usize = 3;
 
-/// Limits the open transactions of one pool. A free slot goes to the waiting consumer that holds the fewest. Under
-/// `order_by_key`, the same applies to its partitions, and those that hold equally many take turns.
+/// Limits the open transactions of one pool. A free slot goes to the waiting consumer that holds the fewest, and
+/// those that hold equally many take turns. All requests share one turn. Under `order_by_key`, the same applies to a
+/// consumer's partitions.
 #[derive(Clone, Debug)]
 pub struct TxCapacity(Arc<Inner>);
 
@@ -74,6 +75,8 @@ struct State {
     highest_granted: u64,
     /// The number of requests and grants so far, which serves as a clock.
     events: u64,
+    /// The event of the last grant to a request.
+    last_request_grant: u64,
     /// The partitions that hold a slot or wait for one.
     partitions: BTreeMap<u64, Partition>,
     /// How often the pool has ever failed to connect.
@@ -119,6 +122,8 @@ struct Waiter {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     held_by_consumer: usize,
+    /// The event of the consumer's last grant.
+    last_turn: u64,
     /// Includes the slots that are promised to the partition. It is 0 after [`MAX_PASSING`] events without a grant.
     held_by_partition: usize,
     /// The event since which the partition has waited, or the waiter itself if it has no partition.
@@ -135,6 +140,9 @@ pub(crate) struct TxShare(Arc<Share>);
 struct Share {
     held: AtomicUsize,
     is_divided: AtomicBool,
+    is_for_requests: AtomicBool,
+    /// The event of its last grant.
+    last_grant: AtomicU64,
 }
 
 impl TxShare {
@@ -144,6 +152,15 @@ impl TxShare {
 
     fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// Makes it share its turns with all other requests, so that many webhooks can't crowd out a worker.
+    pub(crate) fn mark_as_requests(&self) {
+        self.0.is_for_requests.store(true, Ordering::Relaxed);
+    }
+
+    fn is_for_requests(&self) -> bool {
+        self.0.is_for_requests.load(Ordering::Relaxed)
     }
 
     /// Lets the consumer's partitions take turns. Otherwise its requests are granted in their order.
@@ -176,6 +193,10 @@ impl State {
         self.holders.insert(ticket);
         self.highest_granted = self.highest_granted.max(ticket);
         self.events += 1;
+        match share.is_for_requests() {
+            true => self.last_request_grant = self.events,
+            false => share.0.last_grant.store(self.events, Ordering::Relaxed),
+        }
         if let Some(partition) = partition.and_then(|id| self.partitions.get_mut(&id)) {
             (partition.held, partition.since) = (partition.held + 1, self.events);
         }
@@ -183,8 +204,16 @@ impl State {
 
     /// Returns the rank that `waiter` has once the slot `ending` is free.
     fn rank(&self, waiter: &Waiter, ending: Option<&TxSlot>) -> Rank {
-        let mut rank =
-            Rank { held_by_consumer: waiter.share.held(), held_by_partition: 0, since: waiter.since };
+        let last_turn = match waiter.share.is_for_requests() {
+            true => self.last_request_grant,
+            false => waiter.share.0.last_grant.load(Ordering::Relaxed),
+        };
+        let mut rank = Rank {
+            held_by_consumer: waiter.share.held(),
+            last_turn,
+            held_by_partition: 0,
+            since: waiter.since,
+        };
         if ending.is_some_and(|slot| slot.share.is(&waiter.share)) {
             rank.held_by_consumer -= 1;
         }
@@ -231,10 +260,12 @@ impl TxCapacity {
     /// request for at most `max_request_wait`.
     #[must_use]
     pub fn new(size: PoolSize, max_request_wait: Duration) -> Self {
+        let routes = TxShare::default();
+        routes.mark_as_requests();
         Self(Arc::new(Inner {
             size,
             max_request_wait,
-            routes: Default::default(),
+            routes,
             has_routes: AtomicBool::new(false),
             unknown_size_warning: Once::new(),
             first_wait: Once::new(),
@@ -529,5 +560,28 @@ mod tests {
         for _ in 0..2 {
             assert!(capacity.request(&capacity.0.routes, None).is_granted());
         }
+    }
+
+    #[test]
+    fn jobs_and_requests_take_turns_for_the_only_slot() {
+        let capacity = TxCapacity::new(PoolSize::Shared(2), Duration::ZERO);
+        let (jobs, webhook) = (TxShare::default(), TxShare::default());
+        webhook.mark_as_requests();
+        let request = |name| {
+            let share = match name {
+                'j' => &jobs,
+                'w' => &webhook,
+                _ => &capacity.0.routes,
+            };
+            (name, capacity.request(share, None))
+        };
+        let mut slots = Vec::from_iter("jjjjjrwrw".chars().map(request));
+        let mut turns = String::new();
+        while let Some(index) =
+            slots.iter().position(|(_, slot)| capacity.state().holders.contains(&slot.ticket))
+        {
+            turns.push(slots.remove(index).0);
+        }
+        assert_eq!(turns, "jrjwjrjwj");
     }
 }

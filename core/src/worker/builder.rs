@@ -532,7 +532,7 @@ impl WorkerParts {
         }
         settings.key_choice = choices.key_choice(default_lanes, config.lanes, &settings);
         let report = WorkerReport::new(&settings, config);
-        let flow = checked_flow(Arc::clone(&store), &*handler, settings)?;
+        let flow = checked_flow(Arc::clone(&store), &handler, settings)?;
         if flow.dead_letter_holds_key() && config.lanes == Lanes::None && !report.is_for_jobs() {
             let problem = "has no effect on unordered messages: call `order_by_key`, or remove it";
             return Err(InvalidSetting::new("dead_letter_holds_key", problem));

@@ -11,6 +11,7 @@ mod accepted;
 mod followed;
 mod gate;
 mod holds;
+mod missed;
 mod passes;
 mod sampler;
 mod source_end;

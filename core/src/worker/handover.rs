@@ -7,6 +7,9 @@
 //! An ordered worker whose messages stay at the broker respects the keys that an earlier deployment has left held: their
 //! followers wait in place.
 //!
+//! On a FIFO queue with a shared store, a failed message waits in place, and only a dead letter holds its key in the
+//! store.
+//!
 //! An ordered message that arrives near its delivery limit moves into the store before it runs, because its broker can
 //! neither keep it for long nor take a copy in its place.
 //!
@@ -35,7 +38,7 @@ pub(in crate::worker) use self::stored::release_claims_of_stored;
 pub(in crate::worker) use self::sync::settle_after_syncs;
 use crate::flow::Order;
 use crate::flow::disposition::Later;
-use crate::flow::outcome::retries::placement::AtBroker;
+use crate::flow::outcome::retries::placement::{AtBroker, Storing};
 use crate::message::marks::store_settled_mark;
 use crate::queue_format::StoredDeadLetter;
 use crate::store::queue::{AcceptRequest, Handover, HandoverKind, HandoverResponse, History, MAX_BYTES};
@@ -73,7 +76,7 @@ impl Stored {
 impl Handovers {
     /// Returns the request that stores `item` as a follower.
     fn request(&self, item: &InFlight) -> Result<Handover, Obstacle> {
-        if !self.stores(item) && item.is_follower() {
+        if !self.stores_in_held_key(item) && item.is_follower() {
             return Err(Obstacle::Unstorable(
                 "earlier messages of its key are still in the store; `einmal queue retries` lists them, and if a dead \
                  letter holds the key, run `einmal redrive` or `einmal archive`",
@@ -92,13 +95,16 @@ impl Handovers {
         let history = item.handover.history.as_deref().cloned().unwrap_or_else(guess);
         let flow = &item.shared.flow;
         let delay = flow.batches.outage.align(delay, flow.clock.monotonic());
+        if self.storing == Storing::BehindHolders {
+            return Err(Obstacle::at_broker(flow.retries.at_broker));
+        }
         Ok(Handover { kind: HandoverKind::Retry, delay, history, ..self.request(item)? })
     }
 
     fn request_within(&self, item: &InFlight, capacity: Option<&Capacity>) -> Result<Handover, Obstacle> {
         let flow = &item.shared.flow;
         let delivery = item.content.loaded().ok_or(Obstacle::NotLoaded)?;
-        if !self.stores(item) {
+        if !self.stores_in_held_key(item) {
             return Err(Obstacle::at_broker(flow.retries.at_broker));
         }
         let identity = item.message.identity().filter(|_| item.can_hand_over());

@@ -336,7 +336,7 @@ impl<'a> OperatorAgent<'a> {
                 biased;
                 ended = source.run(worker) => {
                     // The store has the only copy of a stored message. For a redrive, the next claim reports the error.
-                    if let Some(error) = ended.err().filter(|_| flow.retries.waits_in_store()) {
+                    if let Some(error) = ended.err().filter(|_| flow.retries.relies_on_queue()) {
                         self.shared.fail(Unsettled::Store(error));
                     }
                     return;

@@ -23,6 +23,7 @@ use crate::error::StoreError;
 use crate::flow::Flow;
 use crate::operator::Operator;
 use crate::operator::markers::Marker;
+use crate::operator::queues::holder_wakes::HeldOrders;
 use crate::operator::redrive::candidate::{Candidate, Candidates, RedriveDecision};
 use crate::operator::redrive::progress::{MAX_IN_FLIGHT, Progress, RunOutcome};
 use crate::operator::redrive::split::Split;
@@ -41,6 +42,8 @@ const LEASE: Duration = Duration::from_secs(6);
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// The pause after a round that only waited for outcomes.
 const IDLE_PAUSE: Duration = Duration::from_millis(200);
+/// A slow store makes for long rounds. The rate limit allows the runs of the last round's duration, up to this time.
+const MAX_CREDIT: Duration = Duration::from_secs(5);
 /// How long a redrive with nothing left to start waits for outcomes, before each check for a later redrive.
 const GIVE_WAY_AFTER: Duration = Duration::from_secs(10);
 /// The number of finished redrives that are retained for each queue.
@@ -50,6 +53,16 @@ const HISTORY_LEN: u64 = 10;
 async fn hold(plans: &QueueName, holder: &LeaseHolder) -> Result<Vec<Shard>, StoreError> {
     let held = holder.hold(vec![(plans.clone(), LEASE)]).await?;
     Ok(held.iter().flat_map(|holding| &holding.leases).map(|lease| lease.shard).collect())
+}
+
+/// Renews that lease until it is dropped or the store fails.
+async fn keep_holding(operator: &Operator, plans: &QueueName, holder: &LeaseHolder) -> StoreError {
+    loop {
+        operator.store.clock.sleep(LEASE / 4).await;
+        if let Err(error) = hold(plans, holder).await {
+            return error;
+        }
+    }
 }
 
 /// Executes the redrives of the worker's queue, one after another. Returns when none is left for this `holder`.
@@ -117,7 +130,12 @@ async fn execute(
         );
         return Ok(Some((STOPPED, None)));
     };
-    let numbers = plan.all_numbers().collect();
+    let numbers: Vec<_> = plan.all_numbers().collect();
+    let held = tokio::select! {
+        biased;
+        held = HeldOrders::read(operator, &queue, numbers.len()) => held,
+        error = keep_holding(operator, plans, holder) => return Err(error),
+    };
     let [candidates, without_id] = [&plan.numbers, &plan.without_id].map(|deltas| {
         Candidates::new(operator, &queue, delta_decode(deltas).collect(), &plan.options, Some(flow))
     });
@@ -136,19 +154,23 @@ async fn execute(
         runs: BTreeMap::new(),
         to_accept: Vec::new(),
         next_at: Duration::ZERO,
+        held,
+        orders: BTreeMap::new(),
     };
     run.resume().await?;
     let mut is_stopped = note_state.cancel;
     let mut saved_note = None;
     let mut renewed_at = None;
     let mut give_way_at = None;
+    let mut last_round_at = operator.store.clock.monotonic();
     loop {
         let now = operator.store.clock.monotonic();
+        let last_round = now.saturating_sub(std::mem::replace(&mut last_round_at, now));
         let next = run.progress.next;
         run.count_outcomes().await?;
         // Nothing is enqueued during a pause, so that the redrive can still be stopped without any effect.
         if !is_stopped && !flow.pause.by_operator() {
-            run.examine_next(now).await?;
+            run.examine_next(now, last_round).await?;
         }
         // Check the lease just before saving, so that a worker that has lost the redrive does not overwrite newer
         // progress.
@@ -228,6 +250,9 @@ struct Execution<'a> {
     to_accept: Vec<(u32, Candidate, Option<Fence>)>,
     /// The time at which the rate limit allows the next run.
     next_at: Duration,
+    held: HeldOrders,
+    /// The order hash of the key that each examined dead letter holds.
+    orders: BTreeMap<u32, u64>,
 }
 
 impl Execution<'_> {
@@ -239,6 +264,9 @@ impl Execution<'_> {
             Some(_) => self.candidates.only(number).read(number).await?,
         };
         self.marker = dead_letter.as_ref().and_then(Candidate::marker);
+        let own_key = dead_letter.as_ref().and_then(|dead_letter| dead_letter.stored.key());
+        let order = own_key.and_then(|key| self.held.get(entry_id(&key)));
+        self.orders.extend(order.map(|order| (index, order)));
         Ok(dead_letter)
     }
 
@@ -329,12 +357,12 @@ impl Execution<'_> {
     }
 
     /// Examines as many dead letters as may run now.
-    async fn examine_next(&mut self, now: Duration) -> Result<(), StoreError> {
+    async fn examine_next(&mut self, now: Duration, last_round: Duration) -> Result<(), StoreError> {
         self.free_snoozed_slots();
         let snoozing = Snoozed::new(&self.runs, self.in_order).count();
         let first = self.progress.next;
         let mut bytes = 0;
-        self.next_at = self.next_at.max(now.saturating_sub(IDLE_PAUSE));
+        self.next_at = self.next_at.max(now.saturating_sub(last_round.clamp(IDLE_PAUSE, MAX_CREDIT)));
         loop {
             let (capacity, rate) = self.progress.allowed(&self.plan.options, snoozing);
             let run_interval = Duration::from_secs(1) / rate.max(1);
@@ -488,7 +516,8 @@ impl Execution<'_> {
             self.progress.ended.iter().filter_map(|index| self.numbers.get(*index as usize).copied());
         let numbers: Vec<_> = numbers.collect();
         self.operator.store.remove_rows(&self.queue, &numbers).await?;
-        self.progress.ended.clear();
+        let orders = self.progress.ended.drain(..).filter_map(|index| self.orders.remove(&index)).collect();
+        self.operator.wake_held_keys(&self.queue, orders).await;
         Ok(())
     }
 }

@@ -33,7 +33,7 @@ use einmal_app::{
     State, Step, Steps, handler, store,
 };
 
-/// Skips the other types before they need an ID. With a `Router`, those without a `user_id` would be dead-lettered.
+/// Skips the other types before the rate limit. With a `Router`, each would wait for its turn under that limit.
 struct OnlySignUps;
 
 #[async_trait]

@@ -45,7 +45,12 @@ impl<P: TxPool> Inbox<P> {
             let stale = ClientError::Server { state: "0A000".to_owned(), message: STALE_PLAN.to_owned() };
             text.contains(STALE_PLAN).then_some((stale, text))
         })?;
-        Some(self.classify(Some(key), &explained, text))
+        Some(match &explained {
+            ClientError::Server { state, .. } if state == SqlState::LOCK_NOT_AVAILABLE.code() => {
+                StoreError::lock_timeout(text)
+            }
+            _ => self.classify(Some(key), &explained, text),
+        })
     }
 
     /// Classifies a handler's error of an unknown type by the state of `tx`. Returns `None` if `tx` is usable.

@@ -7,7 +7,7 @@
 use super::{IS_OPEN, TxPool};
 use crate::commit::NOT_HELD_MESSAGE;
 use crate::durability::COMMIT_LEVEL;
-use crate::server::{DATABASE, timeout_millis};
+use crate::server::{CLIENT_CHECK_INTERVAL, DATABASE, NEEDS_CLIENT_CHECK, timeout_millis};
 use crate::settle::bytea_array_literal;
 use crate::single_write::Statements;
 use crate::stale::has_older_statements;
@@ -179,6 +179,8 @@ fn set_limits(is_usable: &str) -> String {
             set_config('statement_timeout', least(own.statement, $2::text::int8)::text, true),
             CASE current_setting('lock_timeout') WHEN '0' THEN
                 set_config('lock_timeout', least(own.statement - own.statement / 10, $3::text::int8)::text, true) END,
+            CASE WHEN {NEEDS_CLIENT_CHECK} THEN
+                set_config('client_connection_check_interval', '{CLIENT_CHECK_INTERVAL}', true) END,
             set_config('einmal.paused_idle_timeout', $4, true), set_config('einmal.tx', 'open', true),
             set_config('einmal.default_read_only', current_setting('default_transaction_read_only'), true)
         FROM (SELECT {}, {} OFFSET 0) own (idle, statement)

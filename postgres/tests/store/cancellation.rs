@@ -85,6 +85,33 @@ pub(crate) async fn assert_lock_wait_ends_with_lock_timeout<S: TransactionalStor
     assert!(format!("{failure:?}").contains("lock timeout"), "{failure:?}");
 }
 
+pub(crate) async fn assert_server_watches_for_a_disconnect<S: TransactionalStore<Tx: Sql>>(store: &S) {
+    let mut tx = store.begin(&crate::common::claim(store, "watched").await).await.unwrap();
+    let check = "DO $$ BEGIN ASSERT current_setting('client_connection_check_interval') = '1s'
+        OR version() NOT LIKE '%linux%'; END $$";
+    tx.run(check.to_owned()).await.unwrap();
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn statement_of_a_process_that_has_exited_releases_its_locks() {
+    let Some(schema) = Schema::create().await else { return };
+    let (blocker, config) = (blocker(&schema).await, schema.config_at(schema.address()).build().unwrap());
+    let insert = schema.sql("INSERT INTO @.numbers VALUES (2), (1)");
+    // Without its runtime, the store can only close its sockets.
+    let process = tokio::runtime::Runtime::new().unwrap();
+    process.spawn(async move {
+        let (tx, _) = begin(&PostgresStore::connect(config).await.unwrap(), "hangs").await;
+        // A cancel request would need this transaction to be dropped.
+        let tx = Box::leak(Box::new(tx));
+        tx.execute(&insert, &[]).await.unwrap();
+    });
+    while !is_blocking_a_session(&blocker).await {}
+    process.shutdown_background();
+    let next = schema.sql("SET lock_timeout = '20s'; INSERT INTO @.numbers VALUES (2)");
+    schema.client().await.batch_execute(&next).await.unwrap();
+}
+
 #[tokio::test]
 async fn user_lock_timeout_is_preserved() {
     let Some(schema) = Schema::create().await else { return };
@@ -110,6 +137,8 @@ async fn dropped_transaction_behind_a_pooler_only_closes_its_connection() {
         let config = schema.config_at(&pooler.address).pooler(true).tx_connections(1).build().unwrap();
         let (store, blocker) = (PostgresStore::connect(config).await.unwrap(), blocker(&schema).await);
         let (tx, _) = begin(&store, "stuck").await;
+        // Otherwise the server would end the statement by itself, once the pooler has closed its connection.
+        tx.execute("SET LOCAL client_connection_check_interval = 0", &[]).await.unwrap();
         drop_when_blocked(&blocker, tx.execute(&schema.sql("INSERT INTO @.numbers VALUES (1)"), &[])).await;
         drop(tx);
         let (tx, claim) = begin(&store, "next").await;

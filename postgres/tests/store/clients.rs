@@ -22,6 +22,7 @@ pub(crate) async fn assert_inbox_guarantees<S: TransactionalStore<Tx: Sql> + Clo
     crate::queue::writes::assert_entries_are_stored_only_on_commit(&ledger.schema, &store).await;
     crate::cancellation::assert_statement_times_out_at_time_limit(&store).await;
     crate::cancellation::assert_lock_wait_ends_with_lock_timeout(&store, &ledger.schema).await;
+    crate::cancellation::assert_server_watches_for_a_disconnect(&store).await;
     ledger.assert_each_message_is_booked_once(store, einmal::InboxMode::ClaimFirst).await;
 }
 

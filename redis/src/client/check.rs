@@ -18,7 +18,7 @@ use super::error::{CallError, Cause};
 use super::pipeline::DurabilityWait;
 use super::settings::{Readable, Settings};
 use super::topology::Topology;
-use super::{Call, Client, access, loss_record, rollback};
+use super::{Call, Client, access, loss_record, monitor, rollback};
 use crate::address::Endpoint;
 use crate::config::Placement;
 use crate::keys::Keys;
@@ -103,9 +103,11 @@ pub(super) async fn server(
         return Ok((false, wait, Readable { info: false, config: false }));
     }
 
+    let number = client.local.write_checks().begin();
     let (settings, wait, probes) = Settings::probe(config, connection).await?;
     require(client, &probes)?;
     let is_durable = settings.evaluate(client, endpoint, wait)?;
+    monitor::report_safe_writes(client, endpoint, number, &settings, wait);
 
     let seen = lock(&client.markers.seen).clone();
     for (marker, value) in seen.iter().filter(|(marker, _)| is_marker_on(client, marker, endpoint, topology))

@@ -15,10 +15,13 @@ use super::check::{self, lock};
 use super::connection::replica_error;
 use super::error::{CallError, Cause};
 use super::memory::MemoryUse;
+use super::pipeline::DurabilityWait;
+use super::safe_writes::{self, Reading, WriteTracker};
 use super::settings::Settings;
 use super::topology::Topology;
 use super::{Client, loss_record, rollback};
 use crate::address::Endpoint;
+use crate::config::Placement;
 use crate::names;
 
 /// How long a loss is reported as a health issue. It is a one-time event, so it is shown long enough for an alert to
@@ -59,6 +62,7 @@ pub(super) struct Server {
     /// The server's `run_id`, and its `evicted_keys` in that run.
     evicted: Option<(String, u64)>,
     memory: MemoryUse,
+    writes: WriteTracker,
     issues: BTreeMap<Issue, String>,
 }
 
@@ -217,6 +221,26 @@ pub(crate) fn memory(client: &Client) -> (Option<u64>, Option<u64>) {
     (total, left.min())
 }
 
+/// Tells the workers which writes are safe, after the check with this `number`. Returns whether the server is syncing.
+pub(super) fn report_safe_writes(
+    client: &Client,
+    endpoint: &Endpoint,
+    number: u64,
+    settings: &Settings,
+    wait: DurabilityWait,
+) -> bool {
+    // Other placements have no queue, and several primaries.
+    if client.keys.placement != Placement::OneNode {
+        return false;
+    }
+    let reading = Reading::new(settings, wait);
+    client.monitor.server(endpoint, |server| {
+        let safe = server.writes.record(settings.info("run_id"), number, reading);
+        client.local.write_checks().record(safe);
+    });
+    reading.is_syncing == Some(true)
+}
+
 /// Checks every primary as a new connection would. A failing server does not keep the others from being checked.
 pub(crate) async fn check_servers(client: &Client) -> Result<(), CallError> {
     client.monitor.clear_old_losses();
@@ -239,12 +263,18 @@ async fn check_server(client: &Client, endpoint: &Endpoint, topology: &Topology)
     }
     let link = client.link(endpoint, &topology).await.inspect_err(|_| client.topology.forget(&topology))?;
     let checked = async {
+        let number = client.local.write_checks().begin();
         let settings = Settings::read(link.fast(), link.readable).await?;
         if settings.info("role") == Some("slave") {
             return Err(replica_error(endpoint));
         }
         settings.evaluate(client, endpoint, link.wait)?;
-        rollback::check(client, link.fast(), &topology, &settings, false).await
+        let is_syncing = report_safe_writes(client, endpoint, number, &settings, link.wait);
+        rollback::check(client, link.fast(), &topology, &settings, false).await?;
+        if is_syncing {
+            tokio::time::sleep(safe_writes::SHIFT).await;
+        }
+        Ok(())
     };
     let Err(failure) = checked.await else { return Ok(()) };
     // Closing the link makes the next call reconnect. That repeats the check, so calls fail until the setting is fixed.

@@ -146,6 +146,11 @@ impl Settings {
         self.info(name)?.parse().ok()
     }
 
+    /// Returns a line such as `ip=10.0.0.2,port=6379,state=online,offset=42` for each replica.
+    pub(super) fn replicas(&self) -> impl Iterator<Item = &str> {
+        (0..u16::MAX).map_while(|index| self.info(&format!("slave{index}")))
+    }
+
     pub(super) fn config(&self, name: &str) -> Option<&str> {
         Some(self.config.as_ref()?.get(name)?.as_str())
     }
@@ -172,6 +177,7 @@ impl Settings {
         let has_figures = !may_be_outage || self.info.is_some();
         if has_figures {
             monitor.observe(endpoint, self);
+            client.local.record_max_memory(self.number("maxmemory").unwrap_or_default());
         }
         let refusal = log_warnings(client, &findings);
         if monitor.report(Issue::Settings, endpoint, refusal.clone()) && client.has_started {
@@ -281,8 +287,9 @@ impl Settings {
             // Valkey, and Redis 7.4 without the fix of redis/redis#13793, then answer `WAITAOF` before the sync.
             Some("everysec") => Finding::warning(
                 "durability",
-                "syncs once a second: each outcome waits up to two seconds, and some versions reply before the sync, so the \
-                 store does not report itself as durable",
+                "syncs once a second: each outcome and each step waits up to two seconds, so a consumer with a step handles \
+                 only about 13 messages or 3 retries a second instead of over a thousand; and some versions reply before \
+                 the sync, so the store does not report itself as durable",
                 "set `appendfsync always`",
             ),
             _ => Finding::unchecked(

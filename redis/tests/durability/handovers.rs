@@ -1,4 +1,4 @@
-//! Tests of a broker's messages that wait in a server with `appendfsync everysec`.
+//! Tests of a broker's messages that wait in a server which can lose a write that it has confirmed, or can fill up.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,9 @@ use std::time::Duration;
 use einmal::store::queue::Counts;
 use einmal::worker::{Adapter, Chosen, Worker, WorkerBuilder, WorkerConfig};
 use einmal::{Context, DedupStore, Delivery, Failure, InvalidSetting, Position, Settings};
-use einmal_redis::RedisStore;
+use einmal_redis::{RedisConfig, RedisStore};
 use einmal_services::wait::until_async;
-use einmal_testkit::{ManualClock, Settlement, manual_source};
+use einmal_testkit::{ManualClock, Settlement, SourceController, manual_source};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::Node;
@@ -20,6 +20,9 @@ on_redis_and_valkey!(
     message_that_a_crash_of_the_server_loses_is_stored_again_before_its_ack,
     rejected_message_runs_again_only_if_a_crash_of_the_server_loses_its_failure,
     messages_wait_only_in_a_server_that_is_known_to_sync,
+    message_that_a_cut_off_replica_lacks_is_stored_again_after_the_failover,
+    ack_waits_for_a_sync_that_takes_long,
+    held_key_fills_only_a_part_of_the_memory,
 );
 
 const EVERYSEC: &str = "appendfsync everysec";
@@ -177,4 +180,105 @@ async fn messages_wait_only_in_a_server_that_is_known_to_sync(program: &Path) {
             "{settings:?}"
         );
     }
+}
+
+/// A running worker on a manual clock.
+struct Consumer {
+    worker: Arc<Worker>,
+    broker: SourceController,
+    clock: ManualClock,
+}
+
+impl Consumer {
+    fn start(store: &RedisStore) -> Self {
+        let (clock, (broker, source)) = (ManualClock::new(), manual_source());
+        let worker = Arc::new(worker(store, &clock));
+        let running = Arc::clone(&worker);
+        tokio::spawn(async move { running.run(source, CancellationToken::new()).await });
+        Self { worker, broker, clock }
+    }
+
+    fn reports(&self, text: &str) -> bool {
+        self.worker.health().read().reasons.iter().any(|reason| reason.contains(text))
+    }
+
+    async fn run_until(&self, description: &str, condition: impl Fn() -> bool) {
+        until_async(description, WAIT_TIMEOUT, async || {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            self.clock.advance(Duration::from_millis(100));
+            condition()
+        })
+        .await;
+    }
+}
+
+async fn message_that_a_cut_off_replica_lacks_is_stored_again_after_the_failover(program: &Path) {
+    let (mut primary, replica) = (Node::start(program, &[]), Node::start(program, &[]));
+    replica.follow(&primary).await;
+    let address = format!("{},127.0.0.1:{}", replica.server.address(), primary.server.port);
+    let store = connect(RedisConfig::builder(address).timeout(WAIT_TIMEOUT)).await.unwrap();
+    let mut consumer = Consumer::start(&store);
+    let replicated = consumer.broker.push(record(0, "bad", BAD_PAYLOAD));
+    consumer.run_until("the ack of a replicated message", || replicated.fate() == Settlement::Settled).await;
+
+    replica.query::<()>(&format!("REPLICAOF 127.0.0.1 {}", einmal_services::free_port().unwrap())).await;
+    let follower = consumer.broker.push(record(1, "follower", "").with_key(Some("bad".into())));
+    consumer.run_until("the health issue", || consumer.reports("no replica of Redis has their writes")).await;
+    assert_eq!((follower.fate(), waiting(&store).await), (Settlement::Pending, 2));
+
+    primary.server.kill();
+    replica.query::<()>("REPLICAOF NO ONE").await;
+    assert_eq!(waiting(&store).await, 1);
+    consumer.run_until("the ack", || follower.fate() == Settlement::Settled).await;
+    assert_eq!(waiting(&store).await, 2);
+}
+
+/// Makes each `fdatasync` wait for as long as the file `$STALL` exists.
+const STALLING_SYNC: &str = "#include <stdlib.h>
+#include <unistd.h>
+int fdatasync(int file) {
+    while (access(getenv(\"STALL\"), F_OK) == 0) usleep(10000);
+    return fsync(file);
+}";
+
+async fn ack_waits_for_a_sync_that_takes_long(program: &Path) {
+    if !cfg!(target_os = "linux") {
+        return einmal_services::skip("ack_waits_for_a_sync_that_takes_long", "linux", "");
+    }
+    let mut node = Node::start(program, &[EVERYSEC]);
+    let [code, library, stall] = ["stall.c", "stall.so", "stall"].map(|name| node.folder.path().join(name));
+    fs::write(&code, STALLING_SYNC).unwrap();
+    let mut compile = std::process::Command::new("cc");
+    assert!(compile.args(["-shared", "-fPIC", "-o"]).args([&library, &code]).status().unwrap().success());
+    node.server.kill();
+    node.server.command().env("LD_PRELOAD", library).env("STALL", &stall);
+    node.server.start().unwrap();
+
+    let store = node.store().await;
+    let mut consumer = Consumer::start(&store);
+    let bad = consumer.broker.push(record(0, "bad", BAD_PAYLOAD));
+    assert_eq!(consumer.broker.push(record(1, "good", "")).wait().await, Settlement::Settled);
+    fs::write(&stall, "").unwrap();
+    node.query::<()>("SET other write").await;
+    until_async("a sync", WAIT_TIMEOUT, async || node.info("aof_pending_bio_fsync").await == "1").await;
+    consumer.run_until("the health issue", || consumer.reports("has not finished syncing")).await;
+    assert_eq!(bad.fate(), Settlement::Pending);
+    fs::remove_file(stall).unwrap();
+    consumer.run_until("the ack", || bad.fate() == Settlement::Settled).await;
+}
+
+async fn held_key_fills_only_a_part_of_the_memory(program: &Path) {
+    const MAX_MEMORY: usize = 8 << 20;
+    let node = Node::start(program, &[&format!("maxmemory {MAX_MEMORY}")]);
+    let store = node.store().await;
+    let mut consumer = Consumer::start(&store);
+    let used_before: usize = node.info("used_memory").await.parse().unwrap();
+    consumer.broker.push(record(0, "bad", BAD_PAYLOAD));
+    for offset in 1..3000 {
+        let id = vec![("message-id".into(), Some(format!("{offset:036}").into()))];
+        consumer.broker.push(record(offset, "bad", "{}").with_headers(id));
+    }
+    consumer.run_until("the limit", || consumer.reports("has reached its limit of 2048 messages")).await;
+    let used = node.info("used_memory").await.parse::<usize>().unwrap() - used_before;
+    assert!(used < MAX_MEMORY / 2, "{used}");
 }

@@ -215,6 +215,10 @@ impl Run for Interruptible {
         }))
     }
 
+    fn skip(&self, delivery: &einmal::Delivery) -> Option<einmal::Failure> {
+        self.inner.skip(delivery)
+    }
+
     fn commits_on_server(&self) -> bool {
         self.inner.commits_on_server()
     }

@@ -13,6 +13,7 @@ use crate::claim::{Refusal, SettleAnswer, SettleRequest, Transition};
 use crate::flow::store_client::StoreClient;
 use crate::handler::HeldClaim;
 use crate::logs::repeats::log_repeated;
+use crate::message::id::DedupKey;
 use crate::mode::Mode;
 use crate::names;
 use crate::policy::Policy;
@@ -40,6 +41,7 @@ struct Table {
 struct Entry {
     held: Arc<HeldClaim>,
     mode: Mode,
+    claimed_at: Duration,
     /// When the current lease period started; `None` once the lease is lost.
     period_start: Option<Duration>,
 }
@@ -60,7 +62,8 @@ impl Leases {
         sent_at: Duration,
     ) -> usize {
         let mut table = self.lock();
-        let index = table.entries.insert(Entry { held, mode, period_start: Some(sent_at) });
+        let index =
+            table.entries.insert(Entry { held, mode, claimed_at: sent_at, period_start: Some(sent_at) });
         if !std::mem::replace(&mut table.is_task_running, true) {
             drop(table);
             task::spawn(RenewalTask(Some(Arc::clone(self))).run());
@@ -71,6 +74,13 @@ impl Leases {
     /// Returns whether a claim has lived long enough to be renewed since the last call.
     pub(in crate::flow) fn take_renewed(&self) -> bool {
         std::mem::take(&mut self.lock().has_renewed)
+    }
+
+    /// Returns the key of the claim that has been held for the longest time.
+    pub(crate) fn oldest_key(&self) -> Option<DedupKey> {
+        let table = self.lock();
+        let (_, oldest) = table.entries.iter().min_by_key(|(_, entry)| entry.claimed_at)?;
+        Some(oldest.held.claim.key.clone())
     }
 
     pub(in crate::flow) fn remove(&self, index: usize) {

@@ -62,7 +62,7 @@ pub(in crate::flow) async fn identify_stored(
         None => delivery,
     };
     let found = identifier.resolve(delivery, |_| {}).await?;
-    match found {
+    match found.map_err(|no_id| flow.unless_skipped(delivery, no_id)) {
         // A producer has chosen an ID that looks like a stand-in.
         Ok(identity) if identity.key == *key => Ok((identity, None)),
         found => choose(flow, stand_in, found)

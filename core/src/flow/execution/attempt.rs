@@ -6,7 +6,7 @@ use tracing::Instrument;
 
 use super::batch::BatchRole;
 use super::start::StartGate;
-use super::{crash_loop, early_messages, expiry, late_messages, recover, replay};
+use super::{crash_loop, early_messages, expiry, late_messages, lock_timeout, recover, replay};
 use crate::cancellation::Stop;
 use crate::claim::{Claim, Failing, SettleAnswer, Stage, Transition};
 use crate::clock::jittered;
@@ -233,7 +233,8 @@ pub(in crate::flow) async fn run(
     let has_returned = matches!(run_result, Some(Ok(_)));
     lease.held.journal.overrule(&mut run_result);
     let slot = timer.into_slot();
-    flow.reports.handler_seconds.record(flow.clock.monotonic().saturating_sub(began));
+    let took = flow.clock.monotonic().saturating_sub(began);
+    flow.reports.handler_seconds.record(took);
     flow.reports.spans.record_run(std::slice::from_ref(&span), run_result.as_ref());
     let _in_span = span.enter();
     let attempt_error = match run_result {
@@ -244,7 +245,10 @@ pub(in crate::flow) async fn run(
             }
             return Ok((effect.holding(slot), context));
         }
-        Some(Ok(Err(failure))) => classify_failure(flow, lease, failure),
+        Some(Ok(Err(failure))) => {
+            let failure = lock_timeout::reclassify(flow, handler, lease, delivery, starter, took, failure);
+            classify_failure(flow, lease, failure)
+        }
         Some(Err(panic)) => {
             log_failure!(
                 error,

@@ -130,6 +130,9 @@ impl<'a> StartGate<'a> {
     fn request_slot(&self, capacity: &TxCapacity) -> TxSlot {
         self.flow.schedule.connections.get_or_init(|| capacity.max_per_consumer());
         self.flow.tx.capacity.get_or_init(|| capacity.clone());
+        if matches!(self.starter, Starter::Request) {
+            self.flow.tx.share.mark_as_requests();
+        }
         capacity.request(&self.flow.tx.share, self.partition)
     }
 

@@ -60,9 +60,10 @@ impl DurableRetries {
     }
 
     /// Makes a dead letter hold the later messages of its key until its redrive has succeeded, or it is archived or
-    /// discarded. The key continues about two seconds later, or 50 ms for each held key if that is longer.
+    /// discarded. A redrive or archiving wakes the key. After anything else, such as a crash in between, the key continues
+    /// about two seconds later, or 50 ms for each held key if that is longer.
     ///
-    /// This is on by default if the program asks for order and its messages wait in the store. It asks with
+    /// This is on by default if the program asks for order and its store can hold waiting messages. It asks with
     /// `order_by_key`, `order_by_field`, `order_by_header`, or the ordering key of a job or a webhook.
     ///
     /// Such dead letters always go to the store, and their IDs stay marked as failed for ten years. A message without
@@ -79,7 +80,8 @@ impl DurableRetries {
     /// Limits the messages that wait in the store. At the limit, the consumer applies backpressure. Messages that
     /// fail at the same time can exceed the limit, because each is checked before the others are stored.
     ///
-    /// The default is a million messages, and a quarter of an embedded store's `max_bytes` or 1 GiB on other stores.
+    /// The default is a million messages, and a quarter of an embedded store's `max_bytes` or 1 GiB on other stores. On
+    /// Redis, it is also at most a quarter of `maxmemory`, and one message for each KiB of that quarter.
     /// A job queue has its own limit instead.
     pub const fn limit(mut self, limit: Bound) -> Self {
         self.limit = Some(limit);

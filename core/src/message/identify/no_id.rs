@@ -57,7 +57,7 @@ pub enum NoId {
     /// The message is a tombstone, and the [tombstone policy](crate::Tombstones) or the format does not run it.
     #[error("the message is a tombstone")]
     Tombstone,
-    /// The consumer's [format](crate::format) has found no event in the message.
+    /// The consumer's [format](crate::format) has found no event in the message, or its router skips the message.
     #[error("the consumer's format skips the message")]
     Skipped,
 }

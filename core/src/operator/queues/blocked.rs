@@ -11,6 +11,7 @@ use crate::queue_format::successors;
 use crate::store::queue::{FirstEntry, QueueName, Wake};
 
 const PAGE_SIZE: usize = 256;
+const BYTES_PER_HOLDER: usize = 1 << 20;
 
 /// The state of the blocked key that an entry is the first of.
 #[derive(Clone, Copy)]
@@ -59,6 +60,17 @@ impl<'a> BlockedScan<'a> {
             bytes_left: 64 << 20,
             calls_left: 200,
             ..Self::unlimited(operator, queue)
+        }
+    }
+
+    /// Like a query's scan, but it grows with the `count` of dead letters whose keys are wanted.
+    pub(super) fn for_holders(operator: &'a Operator, queue: &'a QueueName, count: usize) -> Self {
+        let query = Self::for_query(operator, queue, None);
+        Self {
+            max_keys: query.max_keys + 2 * count,
+            bytes_left: query.bytes_left.saturating_add(count.saturating_mul(BYTES_PER_HOLDER)),
+            calls_left: usize::MAX,
+            ..query
         }
     }
 

@@ -13,8 +13,10 @@ use crate::message::id::DedupKey;
 use crate::message::stand_in::StandInId;
 use crate::operator::exclusions::Exclusions;
 use crate::operator::{DeadLetterKind, Filter, Operator, Result};
+use crate::queue_format::FOREIGN;
 use crate::store::missing_response;
-use crate::store::queue::{Listed, QueueName};
+use crate::store::queue::{Counts, Listed, QueueName};
+use crate::store::system_tables::find;
 
 /// The most dead letters of one queue that are named.
 const MAX_NAMED: usize = 5;
@@ -191,6 +193,26 @@ impl Operator {
             keys.extend(page.iter().filter_map(|first| first.holder_key(queue)));
         }
         Ok(keys)
+    }
+
+    /// Returns how many dead letters of `queue` hold no key. With very many blocked keys, the number can be too low.
+    pub(crate) async fn count_non_holders(
+        &self,
+        all: &[Counts],
+        queue: &QueueName,
+    ) -> Result<u64, StoreError> {
+        let by_reason = find(all, queue).into_iter().flat_map(|counts| &counts.dead);
+        // These include the backups of messages that are still being handled.
+        let dead: u64 = by_reason.filter(|(reason, _)| *reason != FOREIGN).map(|(_, count)| count).sum();
+        if dead == 0 {
+            return Ok(0);
+        }
+        let counts = self.sample_retries(all, queue).await?.counts;
+        let holders = match counts.is_estimate {
+            true => self.call(self.queue()?.count_blocked_keys(queue)).await?,
+            false => counts.holding,
+        };
+        Ok(dead.saturating_sub(holders))
     }
 
     /// Updates `known`, which has a summary of each dead letter of `queue` by its number. Only new dead letters

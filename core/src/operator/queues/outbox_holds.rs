@@ -32,7 +32,7 @@ pub(crate) fn holding_dead_letter(queue: &QueueName, taken: &Taken) -> Option<En
     let order = xxh3_64(&own_key);
     // A destination must see the same key as before.
     let key = content.key.or(content.ordering_key);
-    let body = Content { ordering_key: Some(own_key), key, ..content }.encode()?;
+    let body = Content { ordering_key: Some(own_key), is_ordered_by_key: false, key, ..content }.encode()?;
     Some(Entry { queue: queue.clone(), id: taken.id, order, delay: Duration::ZERO, body })
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn hold_key() -> Verdict {
 }
 
 fn dead_letter_key(content: &Content) -> Option<Bytes> {
-    let key = content.ordering_key.as_deref().filter(|key| !key.starts_with(KEY_PREFIX))?;
+    let key = content.effective_ordering_key().filter(|key| !key.starts_with(KEY_PREFIX))?;
     Some([KEY_PREFIX, key].concat().into())
 }
 

@@ -49,7 +49,7 @@ impl Operator {
                 }
                 (_, None) => (
                     Content::decode(&row.body)
-                        .is_some_and(|content| content.ordering_key.is_some() || content.is_ordered_by_key),
+                        .is_some_and(|content| content.effective_ordering_key().is_some()),
                     key_in_queue(queue, &row),
                 ),
             };

@@ -49,6 +49,14 @@ impl WorkerReport {
     pub(super) fn log(&self, retries: &RetrySettings) {
         self.warn_of_unused();
         self.warn_of_short_retries(retries);
+        if let Some(cause) = retries.unheld_keys {
+            tracing::warn!(
+                scope = self.settings.scope.as_ref().map(display),
+                "the later messages of a key will overtake its dead letter, and a failed message stays at its broker, \
+                 because {}; to accept that, set `dead_letter_holds_key(false)`",
+                cause.reason()
+            );
+        }
         if retries.overtakes_in_volatile_store {
             tracing::warn!(
                 scope = self.settings.scope.as_ref().map(display),

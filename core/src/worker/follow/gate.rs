@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use super::Followed;
 use super::followed::Arrival;
 use super::holds::{self, KeyHold, KeyHolds};
+use super::missed;
 use super::passes::Pass;
 use super::sampler::Sampler;
 use crate::clock::timeout;
@@ -83,6 +84,7 @@ impl Gate {
             biased;
             (never, ..) = samplers => never,
             never = holds::report(self, health) => never,
+            never = Box::pin(missed::report(self, health)) => never,
         }
     }
 

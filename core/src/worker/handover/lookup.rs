@@ -1,16 +1,16 @@
-//! Asks the store about the key of each message of the user's own loop.
+//! Asks the store about the key of each message of the user's own loop, or of a FIFO queue with a shared store.
 //!
-//! The loop reports no rebalances or reconnects, so another replica may have blocked a key between any two messages.
+//! Neither source says when a key moves to another replica, so that one may have blocked it between any two messages.
 //! Loading all held keys that often would take longer the more keys are blocked.
 //!
 //! The lookup runs concurrently with the claim, which saves a round trip. In the rare case that a key is blocked, the
 //! claim is released. A consumer with `recover` or `OnUnknown::Park` asks first, because a crash before that release
 //! would leave a message that never ran with an unknown effect.
 //!
-//! If messages wait in place, no replica blocks a key. Such a loop only loads the keys that an earlier
+//! If no message waits in the store, no replica blocks a key. Such a worker only loads the keys that an earlier
 //! deployment has left, as other consumers do.
 //!
-//! Invariant: A loop's message starts only if its key was not blocked at some time after the message was received.
+//! Invariant: Such a message starts only if its key was not blocked at some time after the message was received.
 //! Tested by `key_that_another_replica_has_blocked_is_held_when_the_partition_returns`.
 
 use std::collections::{HashSet, VecDeque};

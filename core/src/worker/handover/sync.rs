@@ -1,5 +1,6 @@
-//! Delays the acknowledgements of stored messages, if the store can confirm a write before its sync has finished. Redis
-//! with `appendfsync everysec` does that.
+//! Delays the acknowledgements of stored messages, if the store can confirm a write before its sync has finished, or before
+//! a replica has it. Redis can do both. An ack waits for a fixed time, and then for as long as the store's
+//! [checks](crate::process_state::write_checks) say that its write is not safe.
 //!
 //! Only the ack waits. The message's lane, its key and its share of the budget are free for other messages.
 //!
@@ -8,6 +9,9 @@
 //!
 //! Invariant: A stored message is settled no sooner than [`SYNC_TIME`](crate::process_state::SYNC_TIME) after its write.
 //! Tested by `stored_message_is_settled_two_seconds_later_and_delays_no_other`.
+//!
+//! Invariant: A message that a lagging replica lacks in a failover is stored again.
+//! Tested by `message_that_a_cut_off_replica_lacks_is_stored_again_after_the_failover`.
 //!
 //! Invariant: A message whose write the server loses meanwhile is stored again.
 //! Tested by `message_that_a_crash_of_the_server_loses_is_stored_again_before_its_ack`.
@@ -32,6 +36,11 @@ use crate::worker::state::budget::BlockCause;
 use crate::worker::state::handovers::Handovers;
 use crate::worker::state::handovers::unsynced::needs_another_try;
 use crate::worker::wait::in_place::RETRY_AFTER;
+
+/// How often the acks that are due look for a newer check.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long they wait for one before that is a health issue.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
 
 /// Why the acks that are due must wait longer.
 enum Unconfirmed {
@@ -65,11 +74,24 @@ async fn run(shared: &Shared, handovers: &Handovers) -> StoreError {
         clock.sleep(due_at.saturating_sub(clock.monotonic())).await;
         let now = clock.monotonic();
         let reason = IssueText::from("stored messages are not acknowledged yet, because ");
+        // This comes first, because the checks of a new server say nothing about the writes to the old one.
+        let safe = shared.flow.client.store.local().write_checks().safe_writes();
+        // In the mode `Off`, no further check comes.
+        let safe = safe.filter(|_| shared.flow.mode.get().uses_store());
         let reason = match confirm(&shared.flow, handovers, now).await {
             Ok(()) => {
-                drop(issue.take());
-                unsynced.settle_due(shared, now);
-                continue;
+                unsynced.settle_due(shared, now, safe);
+                let overdue = unsynced.next_due_at().and_then(|due_at| now.checked_sub(due_at));
+                match safe.zip(overdue) {
+                    Some((safe, overdue)) if overdue >= REPORT_AFTER => reason.then(safe.reason),
+                    waiting => {
+                        drop(issue.take());
+                        if waiting.is_some() {
+                            clock.sleep(CHECK_INTERVAL).await;
+                        }
+                        continue;
+                    }
+                }
             }
             Err(Unconfirmed::Store(error)) if error.is_fatal() => return error,
             Err(Unconfirmed::Store(error)) => {
@@ -84,7 +106,7 @@ async fn run(shared: &Shared, handovers: &Handovers) -> StoreError {
     }
 }
 
-/// Makes sure that the writes that are due `now` are on disk, or else repeats them.
+/// Makes sure that the writes that are due `now` went to the current server, or else repeats them.
 async fn confirm(flow: &Flow, handovers: &Handovers, now: Duration) -> Result<(), Unconfirmed> {
     let unsynced = &handovers.unsynced;
     let Some(id) = unsynced.first_due_entry(now) else { return Ok(()) };
@@ -112,6 +134,6 @@ async fn confirm(flow: &Flow, handovers: &Handovers, now: Duration) -> Result<()
         }
     }
     let result = if unfinished.is_empty() { Ok(()) } else { Err(cause) };
-    unsynced.restart(flow.clock.monotonic(), unfinished);
+    unsynced.restart(flow, unfinished);
     result
 }

@@ -44,6 +44,8 @@ use crate::flow::execution::batch;
 use crate::flow::ordering::HeldKey;
 use crate::mode::Mode;
 use crate::worker::state::Shared;
+use crate::worker::state::handovers::KeyState;
+use crate::worker::state::handovers::calls::MAX_CALL_LEN;
 use crate::worker::state::in_flight::InFlight;
 use crate::worker::state::lane_id::LaneId;
 use crate::worker::state::ticket::KeyTicket;
@@ -236,11 +238,25 @@ impl<'a> Lane<'a> {
         self.batch_size.current().max(self.batch_len())
     }
 
-    /// Takes deliveries from the lane's queue, until the lane has as many as one claim can include.
+    /// Takes deliveries from the lane's queue, until the lane has as many as one claim or one handover can include.
     fn fill(&mut self) {
+        self.fill_to(self.depth.max(self.batch_len()));
+        if self.begins_with_follower() {
+            self.fill_to(MAX_CALL_LEN);
+        }
+    }
+
+    fn fill_to(&mut self, len: usize) {
         let Backlog { queues, id, .. } = self.backlog;
-        let missing = self.depth.max(self.batch_len()).saturating_sub(self.deliveries.len());
+        let missing = len.saturating_sub(self.deliveries.len());
         queues.take(id, missing, |item| self.deliveries.push_back(item));
+    }
+
+    /// Returns whether the head is about to follow its key into the store. Each such call can wait for a sync, so it
+    /// should take as many followers as possible.
+    fn begins_with_follower(&self) -> bool {
+        let is_next = |head: &InFlight| head.key_state() == KeyState::Held && !head.is_retry();
+        self.deliveries.front().is_some_and(|head| is_next(head) && head.may_follow_into_store())
     }
 
     /// Puts the deliveries back in front of the lane's queue, from which the gate takes them.

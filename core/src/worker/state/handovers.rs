@@ -68,14 +68,16 @@ impl Handovers {
     /// Returns `None` if the worker neither stores a broker's messages nor waits for stored ones.
     pub(in crate::worker) fn new(flow: &Flow, lanes: Lanes) -> Option<Self> {
         let retries = flow.retries.durable;
+        let storing = flow.retries.storing();
         let holds_keys = flow.order_rule.holds_keys(lanes);
         let is_needed = (retries.is_some() || holds_keys) && queue_store(flow).is_ok();
         (is_needed && is_consumer_queue(&flow.queue)).then(|| Self {
             has_durable_retries: retries.is_some(),
             holds_keys,
-            storing: flow.retries.storing(),
+            storing,
             is_strict: flow.order_rule.is_strict,
-            looks_up_keys: flow.is_own_loop && flow.retries.waits_in_store(),
+            looks_up_keys: (flow.is_own_loop && storing == Storing::Always)
+                || storing == Storing::BehindHolders,
             held: HeldKeys::default(),
             capacity: Capacity::new(flow, retries.and_then(|retries| retries.limit)),
             awaited_claims: AwaitedClaims::default(),
@@ -109,6 +111,11 @@ impl Handovers {
             || (item.is_near_limit() && self.stores_near_limit(item.message.order()))
     }
 
+    /// Returns whether `item` moves into the store as a placeholder or a follower.
+    pub(in crate::worker) fn stores_in_held_key(&self, item: &InFlight) -> bool {
+        self.storing == Storing::BehindHolders || self.stores(item)
+    }
+
     fn stores_near_limit(&self, order: OrderingKey) -> bool {
         match self.storing {
             Storing::Always => true,
@@ -116,7 +123,7 @@ impl Handovers {
                 self.holds_whole_queue(order) && !self.is_held_by_other_key(order)
             }
             Storing::NearLimit => true,
-            Storing::Never => false,
+            Storing::BehindHolders | Storing::Never => false,
         }
     }
 
@@ -186,6 +193,13 @@ impl InFlight {
         })
     }
 
+    /// Like [`may_move_into_store`](Self::may_move_into_store), for a follower.
+    pub(in crate::worker) fn may_follow_into_store(&self) -> bool {
+        self.shared.handovers_for(self).is_some_and(|handovers| {
+            handovers.stores_in_held_key(self) && self.can_hand_over() && handovers.capacity.check().is_ok()
+        })
+    }
+
     fn is_near_limit(&self) -> bool {
         self.content.loaded().is_some_and(|delivery| delivery.marks().is_near_limit)
     }
@@ -197,7 +211,7 @@ impl InFlight {
 
 /// A worker whose messages stay at the broker needs no privileges on the queue. Without them, it has stored nothing.
 pub(in crate::worker) fn means_nothing_stored(flow: &Flow, error: &StoreError) -> bool {
-    !flow.retries.waits_in_store() && error.kind() == StoreErrorKind::Misuse
+    !flow.retries.relies_on_queue() && error.kind() == StoreErrorKind::Misuse
 }
 
 pub(in crate::worker) fn queue_store(flow: &Flow) -> Result<&dyn QueueStore, StoreError> {

@@ -29,26 +29,7 @@ pub(in crate::worker) enum Obstacle {
 
 impl Obstacle {
     pub(in crate::worker) const fn at_broker(cause: AtBroker) -> Self {
-        Self::Unstorable(match cause {
-            AtBroker::StrictOrder => {
-                "its partition or queue has a strict order (with `order_by_key()` instead, a message delays only its own \
-                 key)"
-            }
-            AtBroker::Fifo => {
-                "it comes from a FIFO queue (it would wait in sled or fjall on a persistent volume, and in any store \
-                 with `DurableRetries::overtake`, which gives up the order)"
-            }
-            AtBroker::Reply => {
-                "it must stay at its broker for its reply (with `unordered()`, it would delay no other message)"
-            }
-            AtBroker::NoQueue => {
-                "the store has no queue (a Redis Cluster needs `Placement::OneNode` for one)"
-            }
-            AtBroker::VolatileStore => {
-                "the store is not durable (it would wait in PostgreSQL, in sled or fjall on a persistent volume, or in a \
-                 Redis with `appendfsync always` or `everysec`, `wait_for_disk` and the commands `INFO` and `CONFIG GET`)"
-            }
-        })
+        Self::Unstorable(cause.reason())
     }
 }
 

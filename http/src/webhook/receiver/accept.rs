@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use einmal::__private::{DuplicateCounter, JobDecoder, enqueue_events, job_without_id, log_repeated};
+use einmal::__private::{DuplicateCounter, JobDecoder, MissingIds, enqueue_events, log_repeated};
 use einmal::jobs::{Enqueued, Job, JobError, Jobs, MAX_JOB};
 use einmal::{
     DeadLetter, DeadLetterReason, DeadLetters, DedupKey, Delivery, FingerprintPolicy, Identify, MessageId,
@@ -25,14 +25,13 @@ pub(super) struct Admission {
     pub(super) identify: Identify,
     pub(super) fingerprint: FingerprintPolicy,
     pub(super) ordering_key: Option<OrderingKey>,
-    /// Whether an event without an ID waits for its turn, so that its dead letter can hold its ordering key.
-    pub(super) holds_keys: bool,
+    pub(super) missing_ids: MissingIds,
     pub(super) dead_letters: Arc<dyn DeadLetters>,
     pub(super) duplicates: DuplicateCounter,
 }
 
 impl Admission {
-    /// Enqueues `events`. On success, each one is newly stored, already known, or dead-lettered.
+    /// Enqueues `events`. On success, each one is newly stored, already known, skipped or dead-lettered.
     pub(super) async fn accept(
         &self,
         endpoint: &ReceiverState,
@@ -87,9 +86,10 @@ impl Admission {
                     jobs.push(self.job(&id, &event));
                     identified.push(Some((id, event)));
                 }
+                Err(no_id) if self.missing_ids.skips(&event, &no_id) => {}
                 Err(no_id) => {
                     endpoint.unusable.record(&no_id.without_content());
-                    if let Some(job) = self.holds_keys.then(|| job_without_id(&event)).flatten() {
+                    if let Some(job) = self.missing_ids.job(&event) {
                         jobs.push(job);
                         identified.push(None);
                     } else {

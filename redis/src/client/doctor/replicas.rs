@@ -14,7 +14,7 @@ const FIX: &str = "make sure that it has `appendonly yes` and `appendfsync alway
 
 /// Returns a finding for each replica that `primary` lists.
 pub(super) async fn check(config: &RedisConfig, primary: &Settings) -> Vec<Finding> {
-    let listed: Vec<_> = (0..u16::MAX).map_while(|index| primary.info(&format!("slave{index}"))).collect();
+    let listed: Vec<_> = primary.replicas().collect();
     let replicas: Vec<_> = listed.iter().copied().filter_map(parse_endpoint).collect();
     let results = join_all(replicas.iter().map(|replica| syncs(config, primary, replica))).await;
     let usable = listed.len() - results.iter().filter(|result| matches!(result, Ok(false))).count();

@@ -59,6 +59,9 @@ async fn one_fault(world: Arc<World>) {
         110..115 if world.scenario.inbox.is_some() => {
             outage("refused commits", |outages| &mut outages.commits_refused).await
         }
+        115..120 if world.scenario.has_replica => {
+            outage("lagging replica", |outages| &mut outages.replica_lags).await
+        }
         128.. => outage("decoder outage", |outages| &mut outages.decoder_fails).await,
         120..128 => outage("backlog of expired records", |outages| &mut outages.expiry_is_behind).await,
         _ => outage("failing handlers", |outages| &mut outages.handlers_fail).await,

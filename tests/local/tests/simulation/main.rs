@@ -144,8 +144,10 @@ fn overlapping_faults_break_no_safety_or_liveness_rule() {
     let full_pool = [58, 214];
     // With these, the messages without a key share one. In 271 and 319, such a message fails in a batch.
     let shared_key = short_or_long(vec![269, 271, 296], vec![257, 269, 271, 296, 306, 309, 319]);
+    // With these, the store has a replica that lags. All but 618 consume a FIFO queue.
+    let replica = short_or_long(vec![618, 708, 1338], vec![618, 708, 1128, 1218, 1338, 1518]);
     let seeds = short_or_long(Vec::from_iter(short), Vec::from_iter(0..4 * Inbox::VARIANTS));
-    run_seeds(simulate, seeds.into_iter().chain(full_pool).chain(shared_key));
+    run_seeds(simulate, seeds.into_iter().chain(full_pool).chain(shared_key).chain(replica));
 }
 
 /// Runs `default_seeds`, unless the environment selects others.

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::__private::SafeWrites;
 use einmal::outbox::{self, Outbox};
 use einmal::relay::{Destination, Outgoing, Relay, Undelivered};
 use einmal::store::LocalState;
@@ -112,6 +113,9 @@ pub(crate) fn start(world: &Arc<World>, slot: usize) {
     let local = LocalState::default();
     if world.scenario.syncs_late {
         local.record_late_syncs();
+    }
+    if world.scenario.has_replica {
+        local.write_checks().record(Some(SafeWrites { before_check: 0, reason: "the replica lags" }));
     }
     let process = Arc::new_cyclic(|process| {
         let connection = Hooked(Connection { world: Arc::clone(world), process: process.clone(), local });
@@ -248,7 +252,8 @@ impl Adapter for App {
         chosen: Chosen<()>,
         worker: impl FnOnce(Settings) -> Result<Worker, InvalidSetting>,
     ) -> Result<Worker, InvalidSetting> {
-        worker(chosen.settings.clock(self.process.clock.clone()).dead_letters(self))
+        let settings = chosen.settings.waiting_in_place(self.world.scenario.is_fifo);
+        worker(settings.clock(self.process.clock.clone()).dead_letters(self))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The runs with durable retries, in which the order of each key replaces that of a lane. These rules apply too:
 //!
 //! - A delivery without an outcome is settled only once its message is in the store's queue. If the store syncs
-//!   late, that must have been two seconds ago.
+//!   late, that must have been two seconds ago. If it has a replica, that must have the entry.
 //! - A message is dead-lettered only if it is rejected, or has reached its deadline and then snoozes or has had five tries.
 //! - While a bug lasts, all messages complete that are not behind it, and new messages of other keys are not delayed.
 //! - Once the bug is fixed, the rest completes without a redrive.
@@ -55,11 +55,16 @@ pub(crate) fn check_sync(world: &World, id: usize) {
     if world.scenario.syncs_late && is_recent && checks::outcome(world, id).is_none() {
         world.violation(format!("m{id} is settled before its entry is synced"));
     }
+    let is_unreplicated = stored_at.is_some_and(|at| at > world.outages().replicated_at);
+    if world.scenario.has_replica && is_unreplicated && checks::outcome(world, id).is_none() {
+        world.violation(format!("m{id} is settled before the replica has its entry"));
+    }
 }
 
 pub(crate) fn check_dead_letter(world: &World, id: usize, runs: usize, has_snoozed: bool) {
     let is_rejected = world.broker.lock().unwrap().messages[id].behaviour == Behaviour::IsRejected;
-    let has_tries_left = runs < 5 && !has_snoozed;
+    // Nothing counts the tries of a message that waits at its broker for an unavailable dependency.
+    let has_tries_left = runs < 5 && !has_snoozed && !world.scenario.is_fifo;
     if !is_rejected && world.scenario.retries.is_some_and(|ending| ending != Ending::Expiry || has_tries_left)
     {
         world.violation(format!("m{id} is dead-lettered too early, after {runs} runs"));

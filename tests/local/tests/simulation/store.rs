@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::__private::SafeWrites;
 use einmal::claim::{ClaimAnswer, ClaimRequest, SettleAnswer, SettleRequest};
 use einmal::store::LocalState;
 use einmal::store::queue::QueueStore;
@@ -41,6 +42,16 @@ impl fmt::Debug for Connection {
 impl Connection {
     pub(crate) async fn latency(&self) {
         sleep(self.world.millis(0..MAX_LATENCY.as_millis() as usize)).await;
+    }
+
+    /// Reports that the replica has all earlier writes, unless it lags.
+    fn check_replica(&self) {
+        let (checks, mut outages) = (self.local.write_checks(), self.world.outages());
+        let before_check = checks.begin();
+        if self.world.scenario.has_replica && outages.replica_lags == 0 {
+            outages.replicated_at = self.world.now();
+            checks.record(Some(SafeWrites { before_check, reason: "the replica lags" }));
+        }
     }
 
     /// While the network is faulty, occasionally delays `request` and never returns, so that the caller times out.
@@ -122,6 +133,7 @@ impl Hooks for Connection {
     }
 
     async fn purge_expired(&self, limit: usize) -> Result<Purged> {
+        self.check_replica();
         if self.world.outages().expiry_is_behind > 0 {
             // Some of these calls time out.
             sleep(self.world.millis(100..11_000)).await;

@@ -26,6 +26,8 @@ use crate::retries::Ending;
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 /// The lower seeds have no shared key.
 const FIRST_SEED_WITH_SHARED_KEY: u64 = 256;
+/// The lower seeds have neither a replica nor a FIFO queue.
+const FIRST_SEED_WITH_REPLICA: u64 = 512;
 
 /// The settings that the seed chooses.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +53,10 @@ pub(crate) struct Scenario {
     pub(crate) has_skips: bool,
     /// Whether the store confirms a write before its sync, so that the acks of stored messages must wait.
     pub(crate) syncs_late: bool,
+    /// Whether those acks also wait for a replica.
+    pub(crate) has_replica: bool,
+    /// Whether failing messages wait at the broker, and only dead letters and their followers in the store.
+    pub(crate) is_fifo: bool,
     pub(crate) inbox: Option<Inbox>,
     /// Set if the workers have durable retries.
     pub(crate) retries: Option<Ending>,
@@ -93,6 +99,9 @@ pub(crate) struct Outages {
     pub(crate) confirmations_lost: u32,
     pub(crate) decoder_fails: u32,
     pub(crate) expiry_is_behind: u32,
+    pub(crate) replica_lags: u32,
+    /// When the store's replica last had all writes.
+    pub(crate) replicated_at: Duration,
     /// Whether the messages that always failed now succeed.
     pub(crate) is_bug_fixed: bool,
 }
@@ -142,6 +151,8 @@ impl World {
             rebuilds: seed % 5 == 2,
             begins_steps_early: seed % 17 >= 6,
             syncs_late: inbox.is_none() && retries.is_some() && seed.is_multiple_of(3),
+            has_replica: false,
+            is_fifo: false,
             has_format: matches!(seed % 7, 1 | 3 | 6),
             inbox,
             retries,
@@ -149,6 +160,9 @@ impl World {
         };
         scenario.orders_by_key &= scenario.lanes == Lanes::Key;
         scenario.shares_missing_key &= scenario.orders_by_key;
+        scenario.has_replica = scenario.syncs_late && seed >= FIRST_SEED_WITH_REPLICA;
+        // With another ending, messages that always fail would fill the worker's limits.
+        scenario.is_fifo = scenario.has_replica && scenario.orders_by_key && retries == Some(Ending::Expiry);
         let clock = Arc::new(SimClock {
             start: Instant::now(),
             random: Arc::new(Mutex::new(random)),

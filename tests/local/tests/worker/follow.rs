@@ -135,6 +135,30 @@ async fn stored_message_and_dead_letter_delay_only_their_key_and_jobs_without_on
 }
 
 #[tokio::test]
+async fn health_says_that_jobs_run_without_a_dead_letter_that_holds_no_key() {
+    let shop = Shop::new();
+    let mut payments = shop.start_payments();
+    let timers = shop.start_timers(&payments);
+    for id in ["a-paid", "keyless"] {
+        shop.fail(id, || Failure::reject("invalid"));
+    }
+    shop.broker.publish("a-paid");
+    shop.broker.deliver(&mut payments, 0);
+    shop.wait(MINUTE).await;
+    assert_eq!(health(&timers), "");
+
+    payments.source.push(delivery(1, "keyless"));
+    shop.wait(MINUTE).await;
+    let expected = "run without the messages of dead letters that hold no key, of which the consumer \"payments\" has 1:";
+    assert!(health(&timers).contains(expected), "{}", health(&timers));
+
+    let (operator, keyless) = (shop.operator(), Filter { ids: vec!["keyless".into()], ..Filter::default() });
+    operator.archive(&operator.select(&keyless).await.unwrap(), &actor()).await.unwrap();
+    shop.wait(MINUTE).await;
+    assert_eq!(health(&timers), "");
+}
+
+#[tokio::test]
 async fn message_that_is_stored_after_the_pass_delays_no_earlier_job() {
     let shop = Shop::new();
     let mut payments = shop.start_payments();

@@ -3,9 +3,11 @@
 //! The first letter of a message's ID is its record key.
 
 mod expiry;
+mod fifo;
 mod fixture;
 mod in_place;
 mod late_syncs;
+mod lock_timeouts;
 mod offload;
 mod settings;
 

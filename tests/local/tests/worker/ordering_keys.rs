@@ -6,6 +6,7 @@ mod held_keys;
 mod holders;
 mod jobs;
 mod redrive;
+mod wakes;
 mod without_ids;
 
 use std::collections::HashMap;

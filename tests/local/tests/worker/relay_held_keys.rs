@@ -189,18 +189,21 @@ async fn record_key_orders_messages_unless_they_are_unordered() {
 }
 
 #[tokio::test]
-async fn dead_letter_that_only_its_record_key_orders_holds_nothing() {
+async fn dead_letter_holds_the_record_key_that_orders_it() {
     let (clock, store, destination) = setup();
-    destination.respond_with(|text| if text == "a-1" { Err(Undelivered::rejected("no")) } else { Ok(()) });
-    send(&store, &clock, ["a-1", "a-2"].map(with_record_key)).await;
-    // A relay of any version holds only the ordering key in this first field.
+    send(&store, &clock, ["a-1", "a-2", "a-3", "b-1"].map(with_record_key)).await;
+    // These are the bytes that 0.3.0 stores: they have no ordering key in their first field.
     assert!(list(&store, ListKind::Waiting).await.iter().all(|row| row.body.starts_with(&[1, 0])));
-    let _relay = RunningRelay::for_destination(&store, &clock, &destination);
-    run_until(&clock, async || is_queue_empty(&store).await).await;
-    assert_eq!(
-        (destination.confirmed(), list(&store, ListKind::Dead).await.len()),
-        (vec!["a-2".to_owned()], 1)
-    );
+    let operator = Operator::new(Arc::new(store.inner().clone()));
+    let world = World { clock, store, destination, operator };
+    world.respond_to_first(Err(Undelivered::rejected("no such order")));
+    let _relay = world.relay_with_held_key().await;
+    let dead_letter = list(&world.store, ListKind::Dead).await.remove(0);
+    assert_eq!(Outgoing::from_listed(&dead_letter).unwrap().key().unwrap(), "a");
+
+    world.respond_to_first(Ok(()));
+    world.redrive().await;
+    assert_eq!(world.confirmed_at_the_end().await, IN_ORDER);
 }
 
 #[tokio::test]

@@ -10,6 +10,8 @@ use super::inputs::{AskedOrder, QueueSupport, RetryChoices, Runner, StoreSupport
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Storing {
     Always,
+    /// Only behind a dead letter that holds its key.
+    BehindHolders,
     /// Only if the broker may soon stop delivering it.
     NearLimit,
     Never,
@@ -27,6 +29,28 @@ pub(crate) enum AtBroker {
 
 impl AtBroker {
     const ALL: [Self; 5] = [Self::StrictOrder, Self::Fifo, Self::Reply, Self::NoQueue, Self::VolatileStore];
+
+    /// Completes "the message stays at its broker, because", and says what would avoid that.
+    pub(crate) const fn reason(self) -> &'static str {
+        match self {
+            Self::StrictOrder => {
+                "its partition or queue has a strict order (with `order_by_key()` instead, a message delays only its own \
+                 key)"
+            }
+            Self::Fifo => {
+                "it comes from a FIFO queue (it would wait in sled or fjall on a persistent volume, and in any store \
+                 with `DurableRetries::overtake`, which gives up the order)"
+            }
+            Self::Reply => {
+                "it must stay at its broker for its reply (with `unordered()`, it would delay no other message)"
+            }
+            Self::NoQueue => "the store has no queue (a Redis Cluster needs `Placement::OneNode` for one)",
+            Self::VolatileStore => {
+                "the store is not durable (it would wait in PostgreSQL, in sled or fjall on a persistent volume, or in a \
+                 Redis with `appendfsync always` or `everysec`, `wait_for_disk` and the commands `INFO` and `CONFIG GET`)"
+            }
+        }
+    }
 }
 
 /// Everything that the placement depends on.
@@ -43,9 +67,33 @@ impl Placement<'_> {
         AtBroker::ALL.into_iter().find(|rule| self.runner != Runner::Jobs && self.applies(*rule))
     }
 
-    pub(super) fn storing(&self) -> Storing {
+    /// Returns whether a dead letter's placeholder and its followers can wait in the store. Those of a FIFO queue can,
+    /// because each of its workers looks up the key of each message.
+    pub(super) fn can_hold_keys(&self) -> bool {
+        match self.at_broker() {
+            None => true,
+            Some(AtBroker::Fifo) => self.store.queue == QueueSupport::Persistent,
+            Some(_) => false,
+        }
+    }
+
+    /// Returns why the store keeps a broker's dead letters from holding their keys, unless it is in memory.
+    pub(super) fn store_obstacle(&self) -> Option<AtBroker> {
+        let has_broker = matches!(self.runner, Runner::Consumer | Runner::FifoConsumer | Runner::OwnLoop);
+        let outlives_process = self.store.is_shared || self.store.is_embedded;
+        match self.store.queue {
+            _ if !has_broker || !outlives_process || self.can_hold_keys() => None,
+            QueueSupport::None => Some(AtBroker::NoQueue),
+            QueueSupport::Volatile => Some(AtBroker::VolatileStore),
+            QueueSupport::Persistent => None,
+        }
+    }
+
+    pub(super) fn storing(&self, holds_keys: bool) -> Storing {
         if self.at_broker().is_none() {
             Storing::Always
+        } else if holds_keys && self.can_hold_keys() {
+            Storing::BehindHolders
         } else if self.has_lasting_queue() && !self.applies(AtBroker::Fifo) {
             Storing::NearLimit
         } else {

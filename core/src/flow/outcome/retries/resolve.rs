@@ -31,6 +31,8 @@ pub(crate) struct RetrySettings {
     pub(crate) order: AskedOrder,
     /// Why a message stays at its broker, if it does.
     pub(crate) at_broker: AtBroker,
+    /// Why dead letters hold no keys, if the program relies on that and only its store prevents it.
+    pub(crate) unheld_keys: Option<AtBroker>,
     /// Whether a broker's messages wait in a store that can lose them, although `overtake` does not say so.
     pub(crate) overtakes_in_volatile_store: bool,
     /// The limits of a message with durable retries. A message that is in the store already has them in any case.
@@ -89,6 +91,11 @@ impl RetrySettings {
     pub(crate) fn waits_in_store(&self) -> bool {
         self.storing() == Storing::Always
     }
+
+    /// Returns whether the worker relies on the store's queue, if only for the followers of dead letters.
+    pub(crate) fn relies_on_queue(&self) -> bool {
+        matches!(self.storing(), Storing::Always | Storing::BehindHolders)
+    }
 }
 
 /// Resolves the settings, or refuses those that contradict each other or the store.
@@ -121,6 +128,9 @@ pub(crate) fn resolve(
         order: if overtakes { AskedOrder::None } else { choices.order },
         // Without a rule, only the harness leaves its messages where they are, if its store has no queue.
         at_broker: placement.at_broker().unwrap_or(AtBroker::NoQueue),
+        unheld_keys: placement
+            .store_obstacle()
+            .filter(|_| chosen.is_some_and(|chosen| expects_holds(chosen, choices))),
         overtakes_in_volatile_store: overtakes && has_broker && store.queue == QueueSupport::Volatile,
         durable_limits: RetryLimits {
             max_attempts: set.max_attempts.unwrap_or(UNLIMITED),
@@ -148,40 +158,43 @@ const fn early_retries(policy: &Policy) -> EarlyRetries {
 }
 
 fn resolve_durable(chosen: DurableRetries, placement: &Placement<'_>) -> Result<Durable, InvalidSetting> {
-    let storing = placement.storing();
-    check_durable(chosen, placement.choices.order, storing)?;
+    check_durable(chosen, placement)?;
     let holds_key = chosen.dead_letter_holds_key.unwrap_or_else(|| holds_key_by_default(chosen, placement));
     Ok(Durable {
         overtake: chosen.overtakes(),
         dead_letter_holds_key: holds_key && placement.runner != Runner::Harness,
         limit: chosen.limit,
-        storing,
+        storing: placement.storing(holds_key),
     })
+}
+
+/// Returns whether the program has asked for the order of each key, and has not given up any part of it.
+fn expects_holds(chosen: DurableRetries, choices: &RetryChoices) -> bool {
+    choices.order == AskedOrder::Keys && !chosen.overtakes() && chosen.dead_letter_holds_key != Some(false)
 }
 
 fn holds_key_by_default(chosen: DurableRetries, placement: &Placement<'_>) -> bool {
     let Placement { choices, runner, store } = *placement;
-    let wants_order = choices.order == AskedOrder::Keys && !chosen.overtakes();
-    let followers_wait_in_store = placement.storing() == Storing::Always
-        && store.queue != QueueSupport::None
-        && runner != Runner::ReplyingConsumer;
-    wants_order && followers_wait_in_store && !choices.may_lose_dead_letters
+    let followers_wait_in_store =
+        placement.can_hold_keys() && store.queue != QueueSupport::None && runner != Runner::ReplyingConsumer;
+    expects_holds(chosen, choices) && followers_wait_in_store && !choices.may_lose_dead_letters
 }
 
 /// Refuses values that are out of range, or contradict each other.
-fn check_durable(chosen: DurableRetries, order: AskedOrder, storing: Storing) -> Result<(), InvalidSetting> {
+fn check_durable(chosen: DurableRetries, placement: &Placement<'_>) -> Result<(), InvalidSetting> {
     if let Some(limit) = chosen.limit {
         within("durable_retries.limit.messages", &limit.messages, 1..=u64::MAX)?;
         within("durable_retries.limit.bytes", &limit.bytes, 1..=u64::MAX)?;
     }
-    if order == AskedOrder::Strict && chosen.overtakes() {
+    if placement.choices.order == AskedOrder::Strict && chosen.overtakes() {
         let problem = "lets later messages pass a failed one, which `strict_partition_order` forbids: remove one of \
                        the two settings";
         return Err(InvalidSetting::new("overtake", problem));
     }
     let asks_to_hold = chosen.dead_letter_holds_key == Some(true);
-    if asks_to_hold && storing != Storing::Always {
-        let problem = "needs messages to wait in the store, which they don't with `strict_partition_order` or a FIFO queue";
+    if asks_to_hold && !placement.can_hold_keys() {
+        let problem = "needs messages to wait in the store, which they don't with `strict_partition_order`, or with a FIFO \
+                       queue and a store that is not durable";
         return Err(InvalidSetting::new("dead_letter_holds_key", problem));
     }
     if asks_to_hold && chosen.overtakes() {

@@ -73,7 +73,7 @@ impl Lane<'_> {
         self.run_claims(has_pending_outcomes, capacity.batch_slot.take()).await
     }
 
-    /// Requests the offloaded deliveries of the next batch, and waits for the head.
+    /// Requests the offloaded deliveries of the next batch or handover, and waits for the head.
     async fn load(&mut self) -> Stage {
         let clock = &*self.shared.flow.clock;
         let has_rejoined =
@@ -81,7 +81,14 @@ impl Lane<'_> {
         let needs_full_batch = has_rejoined || self.shared.flow.batches.window.is_shrunk();
         // A head that is retried will probably block the lane again.
         let is_retry = self.deliveries.front().ok_or(HeadChanged)?.is_retry();
-        let count = if is_retry && !needs_full_batch { 1 } else { self.look_ahead() };
+        let hands_over = self.begins_with_follower();
+        let count = if hands_over {
+            self.deliveries.len()
+        } else if is_retry && !needs_full_batch {
+            1
+        } else {
+            self.look_ahead()
+        };
         self.try_load(count);
         let (head, behind) = self.deliveries.make_contiguous().split_first_mut().ok_or(HeadChanged)?;
         // The deliveries behind the head may hold the capacity that the head needs.
@@ -96,7 +103,7 @@ impl Lane<'_> {
             self.deliveries.pop_front();
             return Err(HeadChanged);
         }
-        if needs_full_batch || self.shared.batches_have_distinct_keys() {
+        if hands_over || needs_full_batch || self.shared.batches_have_distinct_keys() {
             // Deliveries return a few at a time, which would make for many small batches.
             let rest = join_all(self.deliveries.iter_mut().take(count).map(InFlight::load));
             self.pipeline.write_during(timeout(clock, OFFLOAD_AFTER, rest)).await;

@@ -1,4 +1,4 @@
-//! The writes that may not be on disk yet, and the acks that wait for them. `handover/sync.rs` has the rules.
+//! The writes that the store may still lose, and the acks that wait for them. `handover/sync.rs` has the rules.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,6 +12,7 @@ use crate::flow::Flow;
 use crate::flow::disposition::Settled;
 use crate::message::delivery::Position;
 use crate::process_state::SYNC_TIME;
+use crate::process_state::write_checks::SafeWrites;
 use crate::store::queue::{EntryId, Handover, HandoverKind, HandoverResponse, History};
 use crate::unwind::caught_at;
 use crate::worker::source::erased::AnyAck;
@@ -19,7 +20,7 @@ use crate::worker::state::Shared;
 use crate::worker::state::counters::FinalResult;
 use crate::worker::state::in_flight::InFlight;
 
-/// The handovers that may not be on disk yet, and the acks that wait for them. The number of unsettled deliveries that
+/// The handovers that the store may still lose, and the acks that wait for them. The number of unsettled deliveries that
 /// the source allows limits both.
 #[derive(Default)]
 pub(in crate::worker) struct Unsynced {
@@ -42,7 +43,25 @@ pub(in crate::worker) struct Write {
     pub(in crate::worker) holds_keys: bool,
     /// The store's count of connections before the call.
     connections: u64,
-    due_at: Duration,
+    due: Due,
+}
+
+/// What a write or an ack waits for: a time, and a [check](crate::process_state::write_checks) that covers a mark.
+#[derive(Clone, Copy, Default)]
+struct Due {
+    at: Duration,
+    mark: u64,
+}
+
+impl Due {
+    /// For a write that the store has just confirmed.
+    fn new(flow: &Flow) -> Self {
+        Self { at: flow.clock.monotonic() + SYNC_TIME, mark: flow.client.store.local().write_checks().mark() }
+    }
+
+    fn is_reached(self, now: Duration, safe: Option<SafeWrites>) -> bool {
+        self.at <= now && safe.is_none_or(|safe| self.mark < safe.before_check)
+    }
 }
 
 struct DelayedAck {
@@ -53,18 +72,18 @@ struct DelayedAck {
     position: Position,
     lost: CancellationToken,
     received_at: Duration,
-    due_at: Duration,
+    due: Due,
 }
 
 impl Write {
-    /// Returns `None` unless the store syncs late.
+    /// Returns `None` if the store loses no write that it has confirmed.
     pub(in crate::worker) fn begin(flow: &Flow, requests: &[Handover], holds_keys: bool) -> Option<Self> {
         let local = flow.client.store.local();
-        local.syncs_late().then(|| Self {
+        local.delays_acks().then(|| Self {
             requests: requests.to_vec(),
             holds_keys,
             connections: local.connections(),
-            due_at: Duration::ZERO,
+            due: Due::default(),
         })
     }
 
@@ -126,19 +145,19 @@ impl Unsynced {
         }
         write.requests.iter_mut().for_each(prepare_repetition);
         let mut state = self.lock();
-        state.writes.push_back(Write { due_at: flow.clock.monotonic() + SYNC_TIME, ..write });
+        state.writes.push_back(Write { due: Due::new(flow), ..write });
         self.added.notify_one();
     }
 
     pub(in crate::worker) fn next_due_at(&self) -> Option<Duration> {
         let state = self.lock();
-        let write = state.writes.front().map(|write| write.due_at);
-        write.into_iter().chain(state.acks.front().map(|ack| ack.due_at)).min()
+        let write = state.writes.front().map(|write| write.due.at);
+        write.into_iter().chain(state.acks.front().map(|ack| ack.due.at)).min()
     }
 
     pub(in crate::worker) fn first_due_entry(&self, now: Duration) -> Option<EntryId> {
         let state = self.lock();
-        let write = state.writes.front().filter(|write| write.due_at <= now)?;
+        let write = state.writes.front().filter(|write| write.due.at <= now)?;
         Some(write.requests.first()?.request.entry.id)
     }
 
@@ -153,20 +172,20 @@ impl Unsynced {
     }
 
     /// Makes all acks wait for the writes that have just been repeated, and for the `unfinished` ones.
-    pub(in crate::worker) fn restart(&self, now: Duration, unfinished: Vec<Write>) {
+    pub(in crate::worker) fn restart(&self, flow: &Flow, unfinished: Vec<Write>) {
         let mut state = self.lock();
         for ack in &mut state.acks {
-            ack.due_at = now + SYNC_TIME;
+            ack.due = Due::new(flow);
         }
         for write in unfinished.into_iter().rev() {
-            state.writes.push_front(Write { due_at: Duration::ZERO, ..write });
+            state.writes.push_front(Write { due: Due::default(), ..write });
         }
     }
 
-    pub(in crate::worker) fn settle_due(&self, shared: &Shared, now: Duration) {
+    pub(in crate::worker) fn settle_due(&self, shared: &Shared, now: Duration, safe: Option<SafeWrites>) {
         let mut state = self.lock();
-        state.writes.retain(|write| write.due_at > now);
-        let count = state.acks.partition_point(|ack| ack.due_at <= now);
+        state.writes.retain(|write| !write.due.is_reached(now, safe));
+        let count = state.acks.partition_point(|ack| ack.due.is_reached(now, safe));
         let due: Vec<_> = state.acks.drain(..count).collect();
         drop(state);
         for ack in due {
@@ -200,14 +219,14 @@ impl Shared {
 }
 
 impl InFlight {
-    /// Returns whether its ack must wait for a sync, if it has just moved into the store.
+    /// Returns whether its ack must wait for a sync or a replica, if it has just moved into the store.
     pub(in crate::worker) fn awaits_sync(&self) -> bool {
-        self.shared.flow.client.store.local().syncs_late()
+        self.shared.flow.client.store.local().delays_acks()
             && self.shared.handover.is_some()
             && !self.message.is_queued()
     }
 
-    /// Frees all that it holds in the worker, and settles it after [`SYNC_TIME`].
+    /// Frees all that it holds in the worker, and settles it after [`SYNC_TIME`] at the earliest.
     pub(in crate::worker) fn settle_after_sync(mut self, result: FinalResult, dead_letter: Option<Settled>) {
         let Some(Handovers { unsynced, .. }) = &self.shared.handover else { return };
         let mut state = unsynced.lock();
@@ -219,7 +238,7 @@ impl InFlight {
             position: self.position().clone(),
             lost: self.assignment.lost.clone(),
             received_at: self.received_at,
-            due_at: self.shared.flow.clock.monotonic() + SYNC_TIME,
+            due: Due::new(&self.shared.flow),
         });
         unsynced.added.notify_one();
     }

@@ -30,6 +30,8 @@ pub(super) struct QueueAck {
     pub(super) permit: Option<Arc<Permit>>,
     /// Whether later entries of its key may be waiting for the end of this one.
     pub(super) ends_run: bool,
+    /// For a redriven job, the order hash of the key that its dead letter may hold.
+    pub(super) order_held_by_dead_letter: Option<u64>,
     /// The delay with which the entry has returned to the store.
     pub(super) due_in: Option<Duration>,
     pub(super) is_finished: bool,
@@ -76,6 +78,7 @@ impl Ack for QueueAck {
     fn settle_as(mut self, settled: &Settled) {
         if matches!(settled, Settled::Ran { .. }) {
             self.record_result(/* has_succeeded */ true);
+            self.wake_held_key();
             if self.entry.history().failures > 0 {
                 self.in_flight.schedule.record_recovery(self.entry.place.order);
             }

@@ -101,7 +101,14 @@ impl QueueSource<'_> {
             taken: (now, age),
             initial_wait: Default::default(),
         });
+        let may_free_key = kind == EntryKind::Redriven
+            && self.role == Role::Jobs
+            && self.shared.flow.dead_letter_holds_key();
         let ack = QueueAck {
+            order_held_by_dead_letter: decoded
+                .as_ref()
+                .filter(|_| may_free_key)
+                .and_then(|decoded| decoded.job_order(queue)),
             in_flight: Arc::clone(&self.in_flight),
             entry: Arc::clone(&entry),
             permit,

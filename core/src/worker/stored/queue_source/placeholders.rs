@@ -1,9 +1,9 @@
 //! Checks whether a [`placeholder`] must still hold its key.
 //!
 //! Workers poll for this, so a key is released whichever program or version removes its dead letter, and wherever that
-//! program crashes.
+//! program crashes. A redrive and archiving also [wake](crate::operator::queues::holder_wakes) the key.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(super) struct DeadLetterIds {
 #[derive(Default)]
 struct Cached {
     by_number: BTreeMap<u64, EntryId>,
-    ids: HashSet<EntryId>,
+    by_id: HashMap<EntryId, u64>,
     /// The number of the last complete read, and the monotonic time of its end.
     read: (u64, Duration),
 }
@@ -50,6 +50,16 @@ impl QueueAck {
         let verdict = self.in_flight.keep_holding();
         self.entry.run.closing.cancel();
         self.finish_in_background(verdict);
+    }
+
+    /// Wakes the key that this job's dead letter has held. `Jobs::redrive` can't, because it does not wait for the run.
+    pub(super) fn wake_held_key(&self) {
+        let Some(order) = self.order_held_by_dead_letter else { return };
+        let in_flight = Arc::clone(&self.in_flight);
+        task::spawn(async move {
+            Operator::from_timed(in_flight.store.clone()).wake_held_keys(&in_flight.queue, vec![order]).await;
+            in_flight.schedule.expect_due(Duration::ZERO);
+        });
     }
 
     /// Removes this placeholder, unless the dead letter of `key` still exists or is being redriven.
@@ -128,24 +138,38 @@ impl InFlightEntries {
         Ok(if is_held { self.keep_holding() } else { Verdict::Done })
     }
 
-    /// Returns `false` only after a read that began during this call. Concurrent calls share it.
+    /// Returns what was true at some time during this call, because a wake must not be spent on an outdated cache.
     async fn has_dead_letter(&self, id: EntryId, server: Option<ServerId>) -> Result<bool, StoreError> {
         let store = &self.store;
+        let operator = Operator::from_timed(store.clone());
         let DeadLetterIds { started_reads, held_keys, cached } = &self.dead_letters;
         let started_before = started_reads.load(Ordering::SeqCst);
+        let recent_row = cached.lock().await.on(server).recent_row(id, store.clock.monotonic());
+        if let Some(row) = recent_row
+            && operator.removed_rows(&self.queue, &[row]).await?.is_empty()
+        {
+            return Ok(true);
+        }
         let mut cached = cached.lock().await;
         let cached = cached.on(server);
-        let (number, read_at) = cached.read;
-        let is_recent = cached.ids.contains(&id) && store.clock.monotonic() < read_at + CHECK_INTERVAL;
-        if !is_recent && number <= started_before {
+        // Concurrent calls share a read that began after them.
+        let (last_read, _) = cached.read;
+        if last_read <= started_before {
             let number = started_reads.fetch_add(1, Ordering::SeqCst) + 1;
-            let operator = Operator::from_timed(store.clone());
             operator.refresh_dead_letters(&self.queue, &mut cached.by_number, |row| row.id).await?;
-            cached.ids = cached.by_number.values().copied().collect();
+            cached.by_id = cached.by_number.iter().map(|(row, id)| (*id, *row)).collect();
             cached.read = (number, store.clock.monotonic());
             let blocked = store.call(store.queue_store()?.count_blocked_keys(&self.queue)).await?;
-            held_keys.store(blocked.min(cached.ids.len() as u64), Ordering::Relaxed);
+            held_keys.store(blocked.min(cached.by_id.len() as u64), Ordering::Relaxed);
         }
-        Ok(cached.ids.contains(&id))
+        Ok(cached.by_id.contains_key(&id))
+    }
+}
+
+impl Cached {
+    /// Returns the number of the dead letter `id`, unless the cache is due for a refresh.
+    fn recent_row(&self, id: EntryId, now: Duration) -> Option<u64> {
+        let (_, read_at) = self.read;
+        self.by_id.get(&id).copied().filter(|_| now < read_at + CHECK_INTERVAL)
     }
 }

@@ -155,7 +155,7 @@ impl WebhookReceiverBuilder {
             identify: self.identify(),
             fingerprint: self.fingerprint.clone(),
             ordering_key: self.ordering_keys.pop(),
-            holds_keys: einmal::__private::holds_keys(&worker),
+            missing_ids: einmal::__private::MissingIds::new(&worker),
             duplicates: einmal::__private::duplicate_counter(&worker),
             dead_letters,
         });

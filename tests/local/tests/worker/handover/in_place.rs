@@ -146,3 +146,28 @@ async fn only_overtake_warns_that_it_stores_messages_in_a_volatile_store() {
         assert_eq!((scene.stored().await, logs.count(&["`overtake`", "not durable"])), (1, warnings));
     }
 }
+
+#[tokio::test]
+async fn ordered_consumer_warns_once_if_its_store_holds_no_keys() {
+    let cases: [(Change, bool, usize, &str); 5] = [
+        (|builder| builder.order_by_key(), true, 1, "the store is not durable"),
+        (|builder| builder.order_by_key(), false, 1, "the store has no queue"),
+        (|builder| builder, true, 0, ""),
+        (|builder| builder.order_by_key().durable_retries(None), true, 0, ""),
+        (
+            |builder| {
+                builder.order_by_key().durable_retries(DurableRetries::default().dead_letter_holds_key(false))
+            },
+            true,
+            0,
+            "",
+        ),
+    ];
+    for (row, (change, has_queue, warnings, reason)) in cases.into_iter().enumerate() {
+        let (scene, logs) = (Scene::failing(""), Logs::default());
+        let store = Hooked(SharedStore { inner: scene.rig.store(), has_queue });
+        let build = || change(with_defaults(&scene)).build(store, scene.handler()).unwrap();
+        tracing::dispatcher::with_default(&logs.subscriber(Level::WARN), build);
+        assert_eq!(logs.count(&["will overtake its dead letter", reason]), warnings, "row {row}");
+    }
+}

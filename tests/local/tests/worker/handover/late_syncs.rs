@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use einmal::__private::SafeWrites;
 use einmal::worker::{Lanes, Limits, WorkerBuilder};
 use einmal::{Clock, DedupStore, Failure};
 use einmal_testkit::{Method, Settlement};
@@ -101,5 +102,33 @@ async fn acks_wait_through_an_outage_and_for_the_repeated_writes() {
     assert_eq!(running.source.settled(), [0; 0]);
     advance(&scene, 2 * SECOND - TOO_EARLY).await;
     assert_eq!((scene.stored().await, running.source.settled()), (2, vec![0, 1]));
+    assert!(!health(&running).reasons.join("").contains("not acknowledged"));
+}
+
+#[tokio::test]
+async fn acks_wait_for_a_check_that_began_after_their_writes() {
+    let scene = Scene { failure: retry, ..Scene::failing("a1") };
+    let checks = scene.store.local_state().unwrap().write_checks();
+    let pass =
+        |before_check| checks.record(Some(SafeWrites { before_check, reason: "the replica is behind" }));
+    let mut running = scene.start(scene.builder(Lanes::Partition));
+    let earlier = checks.begin();
+    pass(0);
+    push(&mut running, "a1").await;
+    let between = checks.begin();
+    push(&mut running, "a2 b1").await;
+
+    pass(earlier);
+    scene.rig.wait(10 * SECOND).await;
+    assert_eq!(running.source.settled(), [2]);
+    assert_degraded(&running, &["not acknowledged yet, because the replica is behind"]);
+    pass(between);
+    scene.rig.wait(2 * SECOND).await;
+    assert_eq!(running.source.settled().len(), 2);
+
+    // The store has stopped waiting for its replica.
+    checks.record(None);
+    scene.rig.wait(2 * SECOND).await;
+    assert_eq!(running.source.settled().len(), 3);
     assert!(!health(&running).reasons.join("").contains("not acknowledged"));
 }

@@ -5,7 +5,7 @@ use einmal::claim::{ClaimAnswer, ClaimRequest, Failing, Token, Transition};
 use einmal::jobs::Enqueued;
 use einmal::operator::{Decided, Decision, RetryAction};
 use einmal::store::queue::{ListKind, QueueName};
-use einmal::{DedupKey, FailReason, MessageId, Policy, Scope};
+use einmal::{DedupKey, DedupStoreExt, FailReason, MessageId, Policy, Scope};
 use einmal_test_support::logs::TraceCapture;
 use einmal_testkit::{Fault, Method};
 

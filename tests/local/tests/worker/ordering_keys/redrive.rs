@@ -1,6 +1,9 @@
 //! The order of each key in a redrive.
 
+use einmal::StoreError;
 use einmal::operator::Reading;
+use einmal::store::queue::{AcceptAnswer, AcceptRequest};
+use einmal_test_support::hooks::{Hooked, Hooks};
 
 use super::*;
 use crate::common::header;
@@ -68,4 +71,43 @@ async fn failing_redrive_does_not_delay_live_jobs_of_a_key_that_is_not_held() {
     assert!(world.jobs.redrive(&world.jobs.dead_letters(1).await.unwrap()[0]).await.unwrap());
     world.enqueue("a2").await;
     assert_eq!(world.done_after(2).await, "a2");
+}
+
+/// A store whose `accept` waits for a sync, as Redis does with `appendfsync everysec`.
+#[derive(Debug)]
+struct SlowSyncs(Store, ManualClock);
+
+#[async_trait::async_trait]
+impl Hooks for SlowSyncs {
+    fn wrapped(&self) -> &dyn DedupStore {
+        &self.0
+    }
+
+    fn hooks_queue(&self) -> bool {
+        true
+    }
+
+    async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>, StoreError> {
+        self.1.sleep(3 * SECOND).await;
+        self.wrapped_queue().accept(requests).await
+    }
+}
+
+#[tokio::test]
+async fn redrive_keeps_its_rate_on_a_store_with_slow_writes() {
+    let world = World::new();
+    let ids = Vec::from_iter((0..200).map(|number| format!("a{number}0")));
+    let builder = WorkerBuilder::new(world.clone(), WorkerConfig::default()).lanes(Lanes::None);
+    let store = Hooked(SlowSyncs(world.store.clone(), world.clock.clone()));
+    let mut running = run(builder.store_dead_letters().build(store, world.handler()).unwrap());
+    for (offset, id) in (0..).zip(&ids) {
+        world.fail(id, REJECT);
+        running.source.push(record(offset, id));
+    }
+    run_until(&world.clock, async || world.dead_letters().await.len() == ids.len()).await;
+    world.fix();
+    let began = world.clock.monotonic();
+    world.redrive().await;
+    let took = world.clock.monotonic() - began;
+    assert!(world.done.lines().len() == ids.len() && took < 45 * SECOND, "{took:?}");
 }

@@ -25,6 +25,7 @@ fn describe(policy: PolicyBuilder, choices: RetryChoices, runner: Runner, store:
         None => "off",
         Some(Storing::Never) => "at broker",
         Some(Storing::NearLimit) => "at broker until limit",
+        Some(Storing::BehindHolders) => "at broker unless held",
         Some(Storing::Always) => "stored",
     };
     let is_durable = resolved.durable.is_some();
@@ -35,6 +36,7 @@ fn describe(policy: PolicyBuilder, choices: RetryChoices, runner: Runner, store:
         (limits.includes_time_behind, "since stored".to_owned()),
         (limits.outlasts_outages, "outlasts outages".to_owned()),
         (resolved.durable.is_some_and(|durable| durable.dead_letter_holds_key), "holds".to_owned()),
+        (resolved.unheld_keys.is_some(), "warns".to_owned()),
         (resolved.breaker.is_some(), "breaker".to_owned()),
         (is_durable && resolved.has_own_backoff, "own backoff".to_owned()),
         (is_durable && resolved.early_retries != EarlyRetries::Always, "no early retries".to_owned()),
@@ -86,10 +88,20 @@ fn settings_resolve_as_the_table_says() {
         (policy, ordered(with(retries.dead_letter_holds_key(true))), Harness, MEMORY, "stored, 18 h, since stored"),
         (policy, ordered(off), Consumer, SHARED, "off, 5 attempts, breaker"),
         (policy, ordered(unset), Consumer, MEMORY, "at broker, 18 h, since stored"),
-        (policy, ordered(unset), FifoConsumer, SHARED, "at broker, 18 h, since stored"),
+        (policy, ordered(unset), FifoConsumer, SHARED, "at broker unless held, 18 h, since stored, holds"),
+        (policy, ordered(with(no_holds)), FifoConsumer, SHARED, "at broker, 18 h, since stored"),
+        (policy, with(retries.dead_letter_holds_key(true)), FifoConsumer, SHARED, "at broker unless held, 18 h, since stored, holds"),
         (policy, ordered(unset), Jobs, NO_QUEUE, "stored, 18 h, since stored"),
         (policy, ordered(discarding), Jobs, SHARED, "stored, 18 h, since stored"),
-        // Turning that off does not choose where messages wait.
+        // If only the store prevents that, a consumer warns.
+        (policy, ordered(unset), Consumer, TMPFS, "at broker, 18 h, since stored, outlasts outages, warns"),
+        (policy, ordered(unset), Consumer, UNSYNCED, "at broker until limit, 18 h, since stored, warns"),
+        (policy, ordered(unset), Consumer, NO_QUEUE, "at broker, 18 h, since stored, warns"),
+        (policy, ordered(unset), FifoConsumer, UNSYNCED, "at broker, 18 h, since stored, warns"),
+        (policy, ordered(with(retries)), Consumer, UNSYNCED, "stored, 18 h, since stored, holds"),
+        (policy, ordered(off), Consumer, UNSYNCED, "off, 5 attempts, breaker"),
+        (policy, ordered(unset), Harness, UNSYNCED, "at broker until limit, 18 h, since stored"),
+        // Turning holding off does not choose where messages wait.
         (policy, ordered(with(no_holds)), Consumer, MEMORY, "at broker, 18 h, since stored"),
         (policy, ordered(with(no_holds.overtake(false))), Consumer, MEMORY, "at broker, 18 h, since stored"),
         (policy, ordered(with(no_holds)), Consumer, UNSYNCED, "at broker until limit, 18 h, since stored"),
@@ -124,7 +136,7 @@ fn settings_resolve_as_the_table_says() {
         (policy, with(retries.limit(no_capacity)), Consumer, SHARED, "refuses durable_retries.limit.messages"),
         (policy, strict(with(retries.overtake(true))), Consumer, SHARED, "refuses overtake"),
         (policy, strict(with(retries.dead_letter_holds_key(true))), Consumer, SHARED, "refuses dead_letter_holds_key"),
-        (policy, with(retries.dead_letter_holds_key(true)), FifoConsumer, SHARED, "refuses dead_letter_holds_key"),
+        (policy, with(retries.dead_letter_holds_key(true)), FifoConsumer, UNSYNCED, "refuses dead_letter_holds_key"),
         (policy, with(retries.dead_letter_holds_key(true).overtake(true)), Consumer, SHARED, "refuses dead_letter_holds_key"),
     ];
     for (row, (policy, choices, runner, store, expected)) in table.into_iter().enumerate() {
