@@ -3,6 +3,8 @@
 //! A message's ID and payload are its number, and its key is that number's last digit. The keys are dealt to the
 //! partitions in turn, so three consecutive keys cover all partitions, whichever version owns them.
 
+#[path = "upgrade/relay.rs"]
+mod relay;
 #[path = "upgrade/socket.rs"]
 mod socket;
 
@@ -10,9 +12,10 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 
 use einmal::operator::{Actor, Filter, Operator, RedriveOptions};
+use einmal::outbox::{Outbox, Sender};
 use einmal::store::queue::Wake;
-use einmal::{DedupKey, DedupStore, MessageId, Scope};
-use einmal_app::{Json, Kafka, Service, handler, store};
+use einmal::{DedupKey, DedupStore, Idempotent, MessageId, Scope, Settings};
+use einmal_app::{Json, Kafka, Message, Service, handler, store};
 use einmal_postgres::{PostgresStore, PostgresTx};
 use einmal_services::postgres::Cluster;
 use einmal_services::wait::until_async;
@@ -159,6 +162,64 @@ async fn messages_without_ids_keep_their_places_under_the_last_release() {
     until_async("four rows", WAIT_TIMEOUT, async || traffic.booked().await.len() >= 4).await;
     current.stop().await.unwrap();
     assert_eq!(traffic.booked().await, [0, 10, 20, 30]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a service of the last release"]
+async fn record_key_stays_held_beside_a_relay_of_the_last_release() {
+    let folder = einmal_services::server_folder().unwrap();
+    let server = Cluster::make(folder.path()).unwrap().unwrap();
+    server.start(&[]).unwrap();
+    let url = server.address();
+    let client = connect(&url, "public").await.unwrap();
+    client.batch_execute(&format!("{SCHEMA}; INSERT INTO broken VALUES (10)")).await.unwrap();
+    let store = store::postgres(&url).await.unwrap();
+    let operator = Operator::new(store.clone());
+    let scope = Scope::new("producer").unwrap();
+    let settings = Settings::new(scope.clone()).outbox(Outbox::new(["ledger"]));
+    let producer = Idempotent::without_handler(store.clone(), settings).unwrap();
+    let send = async |numbers: &[i32]| {
+        let message =
+            |number: &i32| Message::to("ledger").key((number % KEYS).to_string()).json(number).unwrap();
+        let work = async |sender: Sender| {
+            numbers.iter().try_for_each(|number| sender.send(message(number)).map(drop))
+        };
+        let key = DedupKey::new(scope.clone(), MessageId::new(format!("{numbers:?}")).unwrap());
+        let _ = producer.run_sending(&key, None, work).await.unwrap();
+    };
+    let until_booked = async |expected: &[i32]| {
+        let booked = async || {
+            let rows = client.query("SELECT number FROM ledger ORDER BY position", &[]).await.unwrap();
+            Vec::from_iter(rows.iter().map(|row| row.get::<_, i32>(0)))
+        };
+        until_async("the deliveries", WAIT_TIMEOUT, async || booked().await.len() >= expected.len()).await;
+        assert_eq!(booked().await, expected);
+    };
+
+    // Today's relay holds the key.
+    let current = Running::start(relay::service(store.clone(), &url, "current").await);
+    send(&[0, 10, 20]).await;
+    until_async("the hold", WAIT_TIMEOUT, async || {
+        operator.retries("ledger").await.unwrap().counts.holding == 1
+    })
+    .await;
+    current.stop().await.unwrap();
+
+    // The release's relay respects the hold, and delivers the redrive.
+    let mut released = released_program().args(["relay", &url]).stdin(Stdio::piped()).spawn().unwrap();
+    send(&[30, 1]).await;
+    until_booked(&[0, 1]).await;
+    client.batch_execute("DELETE FROM broken").await.unwrap();
+    let selection = operator.select(&Filter::default()).await.unwrap();
+    operator.redrive(&selection, &RedriveOptions::default(), &Actor::new("operator", "")).await.unwrap();
+    until_booked(&[0, 1, 10]).await;
+
+    // Today's relay releases the key, whichever of the two delivers its messages.
+    let current = Running::start(relay::service(store.clone(), &url, "current").await);
+    until_booked(&[0, 1, 10, 20, 30]).await;
+    current.stop().await.unwrap();
+    drop(released.stdin.take());
+    assert!(released.wait().unwrap().success());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

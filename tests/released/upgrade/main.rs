@@ -1,6 +1,7 @@
 //! The counterpart of the service in `rolling_upgrade.rs`, which `upgrade.sh` builds with the code of the last release.
 //! It shuts down when its standard input is closed.
 
+mod relay;
 mod socket;
 
 use anyhow::{Result, bail};
@@ -21,13 +22,16 @@ async fn main() -> Result<()> {
     let args: Vec<_> = std::env::args().skip(1).collect();
     match &args[..] {
         [postgres, brokers, topic] => consume(postgres, brokers, topic).await?,
+        [side, postgres] if side == "relay" => {
+            relay::service(store::postgres(postgres).await?, postgres, "released").await.run_until(input_closed()).await?;
+        }
         [side, directory] if side == "operate" => socket::operate(directory.as_ref()).await,
         [side, directory] if side == "open" => {
             let _store = socket::open(directory.as_ref()).await;
             println!("open");
             input_closed().await;
         }
-        _ => bail!("usage: released-upgrade POSTGRES BROKERS TOPIC | open DIRECTORY | operate DIRECTORY"),
+        _ => bail!("usage: released-upgrade POSTGRES BROKERS TOPIC | relay POSTGRES | open DIRECTORY | operate DIRECTORY"),
     }
     Ok(())
 }

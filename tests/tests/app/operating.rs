@@ -54,7 +54,7 @@ macro_rules! scenarios {
 // A job gets its ID from its producer, which is also told of a conflict, so it has no ID setting to get wrong.
 scenarios! {
     actions::redrive_finds_missing_ids_with_the_fixed_setting: Broker Mqtt Accept;
-    actions::messages_without_ids_hold_their_key: Kafka RabbitMq Nats Mqtt KafkaLoop Accept;
+    actions::fixed_id_setting_frees_a_key_with_one_redrive: Broker Accept;
     actions::redrive_resolves_conflicts_with_the_fixed_setting: Broker Mqtt Accept;
     actions::redrive_assigns_an_id: Broker Mqtt Accept;
     actions::redrive_splits_a_message_with_the_added_format: Broker Mqtt Accept;

@@ -2,11 +2,11 @@
 //! crashes and deploys. A message is `{"id": number, "key": …}`, and its number is its place in the order.
 
 mod at_broker;
-mod dead_letters;
 mod delivery_limit;
 mod followed_rabbitmq;
 mod keyless;
-mod on_redis;
+mod offloaded;
+mod promise;
 mod readers;
 mod replica;
 mod rig;

@@ -41,7 +41,7 @@ fn produce(topic: &Topic, numbers: impl Iterator<Item = i32>) {
     topic.send(&Vec::from_iter(records)).unwrap();
 }
 
-async fn until_count(description: &str, target: usize, count: impl AsyncFn() -> usize) {
+pub(crate) async fn until_count(description: &str, target: usize, count: impl AsyncFn() -> usize) {
     let mut progress = Progress::new(description, target);
     while !progress.has_reached_target(count().await).unwrap() {
         tokio::time::sleep(5 * POLL_INTERVAL).await;

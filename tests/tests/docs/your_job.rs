@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use einmal_app::{Context, Kafka, Policy, RateLimit};
+use einmal_app::{Context, DurableRetries, Kafka, Policy, RateLimit};
 
 use crate::{read, root};
 
@@ -15,6 +15,7 @@ fn lines(kafka: &Kafka, context: &Context, launch_micros: u64) -> anyhow::Result
     let policy = policy.max_age(Duration::from_hours(30 * 24));
     let consumer = kafka.subscribe("orders", "shipping").policy(policy.build()?);
     let consumer = consumer.order_by_key();
+    let consumer = consumer.order_by_key().durable_retries(DurableRetries::default().dead_letter_holds_key(false));
     let consumer = consumer.rate_limit(RateLimit::per_second(10));
     let is_old = context.delivery().sent_at().is_some_and(|at| at.as_micros() < launch_micros);
     drop((consumer, is_old));

@@ -30,7 +30,7 @@ pub(super) async fn redrive_finds_missing_ids_with_the_fixed_setting(shop: &mut 
     fix_id_setting(shop, "/missing", 3).await;
 }
 
-pub(super) async fn messages_without_ids_hold_their_key(shop: &mut Deployment) {
+pub(super) async fn fixed_id_setting_frees_a_key_with_one_redrive(shop: &mut Deployment) {
     shop.orders_by_field = !shop.source.asks_for_order();
     shop.deploy().await;
     // The producer has renamed the field of the ID.

@@ -7,11 +7,12 @@ use std::time::Duration;
 use einmal::{Backoff, MemoryStore, Policy};
 use einmal_app::{RabbitMq, Service, handler, store};
 use einmal_services::wait::until_async;
+use einmal_test_support::logs::Logs;
 
 use super::on_brokers;
-use super::rig::{Broker, Fault, Kind, Ledger, Order, Setup, Store};
+use super::rig::{Broker, Fault, Kind, Ledger, Order, Setup, Store, book};
 use crate::brokers::dead_letters;
-use crate::common::{Running, TIMEOUT};
+use crate::common::{Running, TIMEOUT, until};
 use crate::retries::waiting;
 
 /// Message 0 fails more than five times, and then its worker is replaced by one with an empty store.
@@ -77,5 +78,30 @@ async fn health_names_the_key_that_fills_the_prefetch() {
     let names_cause =
         |reason: &String| reason.contains("fill the prefetch") && reason.contains("durable store");
     until_async("the health issue", TIMEOUT, async || service.health().reasons.iter().any(names_cause)).await;
+    running.run_until(async {}).await.unwrap();
+}
+
+#[tokio::test]
+async fn health_names_the_oldest_message_if_a_hanging_key_fills_the_prefetch() {
+    let Some(broker) = Broker::start(Kind::RabbitMq, 1).await else { return };
+    let (_folder, store) = sled_in(env!("CARGO_TARGET_TMPDIR")).await;
+    let ledger = Ledger::with([(0, Fault::Hangs)]);
+    let Broker::RabbitMq(queue) = &broker else { return };
+    broker.publish(0..10, 1).await;
+    let consumer =
+        RabbitMq::new(&queue.address).queue(&queue.name).id_at("/id").order_by_field("/key").prefetch(4);
+    let book = handler(book).with_state(Arc::clone(&ledger));
+    let logs = Logs::default();
+    let _guard = tracing::dispatcher::set_default(&logs.subscriber(tracing::Level::WARN));
+    let (service, running) = Service::builder(store).consume(consumer, book).start().await.unwrap();
+    let is_reported = || {
+        let names_cause = |reason: &String| reason.contains("handlers are idle; the oldest message has been");
+        service.health().reasons.iter().any(names_cause)
+    };
+    until("the health issue", is_reported).await;
+    assert!(service.health().ready);
+    assert_eq!(logs.count(&[&format!("the oldest message, {}/0, has been", queue.name)]), 1);
+    ledger.repair();
+    until("the issue to clear", || !is_reported()).await;
     running.run_until(async {}).await.unwrap();
 }

@@ -1,6 +1,7 @@
 //! Messages without a key share one while they run or retry, if their source is a single sequence.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use einmal_app::{Policy, store};
 
@@ -41,11 +42,10 @@ async fn retry_holds_nothing_in_a_topic_with_several_partitions() {
 }
 
 /// Runs 20 messages without a key through a batch handler under `order_by_key`, and returns the sizes of its batches.
-/// A batch that lingers to fill up does so until the test has timed out.
-async fn batch_sizes(broker: &Broker, ledger: &Arc<Ledger>) -> Vec<usize> {
+async fn batch_sizes(broker: &Broker, ledger: &Arc<Ledger>, linger: Duration) -> Vec<usize> {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let store = Arc::new(store::sled(&folder).await.unwrap());
-    let policy = Policy::builder().batch(20, TIMEOUT).build().unwrap();
+    let policy = Policy::builder().batch(20, linger).build().unwrap();
     let setup = Setup { order: Order::ByKey, policy, takes_batches: true, ..Setup::default() };
     broker.publish(0..20, 1).await;
     let running = Running::start(broker.service(ledger, setup)(store));
@@ -58,7 +58,7 @@ on_brokers!(batch_that_continues_after_a_failure_has_one_message);
 async fn batch_that_continues_after_a_failure_has_one_message(kind: Kind) {
     let Some(broker) = Broker::start(kind, 1).await else { return };
     let ledger = Ledger::with([(0, Fault::FailsOnce)]);
-    let sizes = batch_sizes(&broker, &ledger).await;
+    let sizes = batch_sizes(&broker, &ledger, Duration::from_millis(200)).await;
     assert_eq!(ledger.done(), Vec::from_iter(0..20));
     assert_eq!(sizes, [1; 21]);
 }
@@ -66,5 +66,12 @@ async fn batch_that_continues_after_a_failure_has_one_message(kind: Kind) {
 #[tokio::test]
 async fn records_of_a_topic_with_several_partitions_share_a_batch() {
     let Some(broker) = Broker::start(Kind::Kafka, 2).await else { return };
-    assert_eq!(batch_sizes(&broker, &Ledger::with([])).await, [20]);
+    assert_eq!(batch_sizes(&broker, &Ledger::with([]), TIMEOUT).await, [20]);
+}
+
+/// A batch that lingered to fill up would do so until the test has timed out.
+#[tokio::test]
+async fn batch_of_one_message_does_not_linger() {
+    let Some(broker) = Broker::start(Kind::Nats, 1).await else { return };
+    assert_eq!(batch_sizes(&broker, &Ledger::with([]), TIMEOUT).await, [1; 20]);
 }

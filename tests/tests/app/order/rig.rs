@@ -215,7 +215,10 @@ async fn book_each(
     Ok(results)
 }
 
-async fn book(Json(message): Json<Value>, State(ledger): State<Arc<Ledger>>) -> Result<(), Failure> {
+pub(super) async fn book(
+    Json(message): Json<Value>,
+    State(ledger): State<Arc<Ledger>>,
+) -> Result<(), Failure> {
     let number = u32::try_from(message["id"].as_u64().unwrap()).unwrap();
     ledger.runs.lock().unwrap().push(number);
     let mut faults = ledger.faults.subscribe();

@@ -1,4 +1,4 @@
-//! A dead letter also holds its key under a backlog, where Kafka's waiting messages are offloaded.
+//! A dead letter holds its key under a backlog, where Kafka's waiting messages are offloaded.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
