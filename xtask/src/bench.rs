@@ -37,6 +37,9 @@ pub(crate) enum Task {
     /// The Redis store, compared with the bare client.
     /// Options: --callers.
     Redis(BenchArgs),
+    /// A consumer on Redis with `appendfsync always` and with `everysec`.
+    /// Options: --messages, --rounds.
+    RedisSyncs(BenchArgs),
     /// The operator's queries on a million dead letters.
     DeadLetters(BenchArgs),
     /// A worker on each store while IDs expire.
@@ -86,6 +89,10 @@ pub(crate) fn run(root: &Path, task: &Task) -> Result<()> {
         Task::Redis(BenchArgs { args }) => {
             crate::test::fetch_redis_servers()?;
             run_benchmark(root, "redis", &[NO_DEFAULT_FEATURES, "--features=redis"], &[], args)
+        }
+        Task::RedisSyncs(BenchArgs { args }) => {
+            crate::test::fetch_redis_servers()?;
+            run_benchmark(root, "redis_syncs", &[NO_DEFAULT_FEATURES, "--features=redis"], &[], args)
         }
         Task::DeadLetters(BenchArgs { args }) => {
             crate::test::fetch_redis_servers()?;
