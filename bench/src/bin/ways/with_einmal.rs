@@ -4,12 +4,15 @@ use std::future::pending;
 
 use anyhow::Result;
 use einmal_app::types::Source;
-use einmal_app::{Consumer, Json, Service, ServiceHandle, SqlxStore, handler, store};
-use sqlx::PgTransaction;
+use einmal_app::{Consumer, Json, Service, ServiceHandle, handler, store};
+use einmal_postgres::Inbox;
+use sqlx::{PgPool, PgTransaction};
 
 use crate::effects;
 use crate::input::Payment;
 use crate::run::Run;
+
+pub(crate) type SqlxStore = Inbox<PgPool>;
 
 pub(crate) async fn book(Json(payment): Json<Payment>, tx: &mut PgTransaction<'static>) -> Result<()> {
     Ok(effects::book(tx, payment.number).await?)

@@ -7,7 +7,7 @@ use einmal_app::axum::Router;
 use einmal_app::axum::extract::State;
 use einmal_app::axum::routing::post;
 use einmal_app::webhook::{Provider, Verified, WebhookReceiver, WebhookReceiverBuilder};
-use einmal_app::{Service, ServiceHandle, SqlxStore, api, handler};
+use einmal_app::{Service, ServiceHandle, api, handler};
 use sqlx::PgPool;
 
 use super::route::{PATH, post_all};
@@ -15,7 +15,7 @@ use crate::NAME;
 use crate::hand_written::{Inbox, enqueue, work_off_queue};
 use crate::input::Payment;
 use crate::run::{Run, Side};
-use crate::with_einmal::{book, inbox, serve_with};
+use crate::with_einmal::{SqlxStore, book, inbox, serve_with};
 
 /// The senders keep the order of a key, because they wait for each response.
 pub(super) async fn measure_waiting(run: &Run<'_>) -> Result<f64> {
