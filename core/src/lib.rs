@@ -244,6 +244,7 @@ pub mod __private {
     #[cfg(any(feature = "sled", feature = "fjall"))]
     pub use crate::store::embedded::offline::rewrite_store;
     pub use crate::store::memory::snapshot::{skip_numbers, snapshot};
+    pub use crate::store::queued_entry::EntryClaims;
     pub use crate::worker::backups::{BackupId, Backups};
     pub use crate::worker::builder::batches::{BatchNeeds, batch_needs, fit_to_batches};
     pub use crate::worker::builder::own_loop::{concurrency_in_default_order, own_loop_settings};

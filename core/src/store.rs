@@ -60,7 +60,8 @@ pub use crate::process_state::LocalState;
 pub use capabilities::Capabilities;
 pub use early_expiry::{ExpireRequest, ExpiredPage};
 pub use groups::Groups;
-use queue::QueueStore;
+use queue::{EntryId, QueueStore};
+use queued_entry::EntryClaims;
 pub use record_query::{RecordPage, RecordQuery, State};
 use steps::StepStore;
 pub use time::{StoreTime, TimeMark};
@@ -311,6 +312,18 @@ pub trait DedupStore: fmt::Debug + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Works like [`claim_many`](Self::claim_many) for the keys of the accepted `entries`, and also reads their
+    /// [cancellations](QueueStore::is_cancelled). Returns `None`, and claims nothing, if the store does not support that.
+    /// That is the default, so a wrapper's `claim_many` still sees every claim.
+    #[doc(hidden)]
+    async fn __private_claim_entries(
+        &self,
+        _requests: &[ClaimRequest],
+        _entries: &[EntryId],
+    ) -> Option<EntryClaims> {
+        None
+    }
+
     /// For `einmal-app`: returns whether `close_store` would leave the store open for its other owners.
     #[doc(hidden)]
     fn __private_has_other_owners(&self) -> bool {
@@ -496,6 +509,14 @@ impl<S: DedupStore + ?Sized> DedupStore for Arc<S> {
     async fn close_store(&self) -> Result<(), StoreError> {
         // Another owner, such as a second service, may still use the store.
         if Self::strong_count(self) == 1 { (**self).close_store().await } else { Ok(()) }
+    }
+
+    async fn __private_claim_entries(
+        &self,
+        requests: &[ClaimRequest],
+        entries: &[EntryId],
+    ) -> Option<EntryClaims> {
+        (**self).__private_claim_entries(requests, entries).await
     }
 
     fn __private_has_other_owners(&self) -> bool {

@@ -74,6 +74,11 @@ impl TimeLimits {
         Self { paused_idle: self.idle, ..self }
     }
 
+    /// Does the same for the user's pool, whose statements take 0 to mean that.
+    pub(crate) const fn never_paused(self) -> Self {
+        Self { paused_idle: 0, ..self }
+    }
+
     /// Returns whether the handler's first statement has any timeout to [resume](Self::resume).
     pub(crate) const fn has_paused(self, user: &ServerInfo) -> bool {
         self.paused_idle != self.idle || user.transaction_timeout.is_some()
@@ -183,9 +188,9 @@ impl EarlyBegin {
 
     /// Returns whether `claim` may use this transaction. PostgreSQL fixes `now()` at `BEGIN`, and the handler must
     /// not see a time from before its turn. So the transaction must have been begun for this claim, or after its
-    /// request.
+    /// request. Only a direct run has its turn as soon as its lane commits.
     fn is_usable_for(&self, store: &StoreInner, claim: &Claim, requested_at: Instant) -> bool {
-        self.next == Some(claim.token)
+        (self.next == Some(claim.token) && store.tx_capacity.is_direct(claim.token))
             || requested_at <= self.sent_at
             || (requested_at < self.sent_at + MAX_HANDOVER && self.follows_all_requests(&store.tx_capacity))
     }

@@ -175,7 +175,7 @@ pub(crate) fn conflicts(requested: Option<Fingerprint>, row: &Row) -> bool {
     stored.zip(requested).is_some_and(|(stored, requested)| stored.conflicts_with(&requested))
 }
 
-fn decode_response(item: &ClaimRequest, code: i16, row: &Row) -> Option<ClaimAnswer> {
+pub(crate) fn decode_response(item: &ClaimRequest, code: i16, row: &Row) -> Option<ClaimAnswer> {
     let now = time(row.try_get(1).ok()?);
     let columns = Columns::read(row, 2)?;
     let retry_after = columns.until.since(now);

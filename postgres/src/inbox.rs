@@ -7,6 +7,7 @@ mod commit;
 pub(crate) mod diesel;
 mod encryption;
 mod errors;
+pub(crate) mod functions;
 mod handler_commits;
 mod isolation;
 mod pool;
@@ -29,10 +30,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::EntryClaims;
 use einmal::__private::tx_capacity::{PoolSize, TxCapacity};
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
+use einmal::store::queue::EntryId;
 use einmal::store::queue::{EntryLocation, QueueChanges, QueueName, QueueStore};
 use einmal::store::single_write::SingleWriteStore;
 use einmal::store::steps::StepStore;
@@ -75,8 +78,9 @@ const IS_OPEN: &str = "current_setting(CASE current_setting('einmal.tx', true) W
 /// a [`PostgresTx`](crate::PostgresTx). With sqlx or SeaORM, the idle timeout already runs before the handler's first
 /// statement.
 ///
-/// With sqlx's own `PgPool`, a connection passes from a commit to a waiting message without returning to the pool, for
-/// up to a second. It returns after each message if the pool's `after_release` or `before_acquire` hook always runs SQL.
+/// With sqlx's own `PgPool`, a connection passes from a worker's commit to a waiting message without returning to the
+/// pool, for up to a second. That never applies to requests, or to handlers with middleware or `prepare`, or if the pool's
+/// `after_release` or `before_acquire` hook always runs SQL.
 ///
 /// A connection is closed, so that the pool replaces it, if it is read-only, leads to a different server than the
 /// store, or has stale prepared statements that cannot be cleared.
@@ -110,8 +114,8 @@ const IS_OPEN: &str = "current_setting(CASE current_setting('einmal.tx', true) W
 /// After a schema change, the first message that hits a stale prepared statement runs again without counting an
 /// attempt. The statement caches of sqlx's connections are then cleared, and other clients' connections are replaced.
 ///
-/// The pool's role needs at least `USAGE` on Einmal's schema, and `SELECT` and `UPDATE` on `records`. To send
-/// messages, it needs the same privileges on the queue's tables and sequence as the store.
+/// The pool's role needs at least `USAGE` on Einmal's schema, `EXECUTE` on its functions, and `SELECT` and `UPDATE` on
+/// `records`. To send messages, it needs the same privileges on the queue's tables and sequence as the store.
 /// [Single writes](einmal::InboxMode) also need `INSERT` and `DELETE` on `records`, and `USAGE` on the sequences `made`
 /// and `barrier`. Without them, the inbox logs the missing grants and writes a claim first.
 ///
@@ -246,7 +250,7 @@ impl<P: TxPool> Inbox<P> {
         let size = pool.max_connections().map_or(PoolSize::Unknown, PoolSize::Shared);
         let mut inbox = Self {
             capacity: TxCapacity::new(size, store.inner.connections.timeout),
-            sql: Arc::new(TextStatements::new::<P>(&store.inner)),
+            sql: Arc::new(TextStatements::new::<P>(&store.inner.names)),
             store,
             pool,
             stale: Arc::default(),
@@ -283,6 +287,9 @@ impl<P: TxPool> Inbox<P> {
             return misuse(&format!(
                 "the pool's role needs USAGE on the schema {schema:?}, and SELECT and UPDATE on its records table: {error}"
             ));
+        }
+        if let Some(grant) = inbox.missing_grant(&mut tx).await {
+            return misuse(&format!("the pool's role can't call the functions that store outcomes: {grant}"));
         }
         let may_insert =
             inbox.store.inner.names.render("SELECT 1 WHERE has_table_privilege('@@records', 'INSERT')");
@@ -568,6 +575,14 @@ impl<P: TxPool> DedupStore for Inbox<P> {
     async fn close_store(&self) -> Result<(), StoreError> {
         self.return_spares();
         self.store.close_store().await
+    }
+
+    async fn __private_claim_entries(
+        &self,
+        requests: &[ClaimRequest],
+        entries: &[EntryId],
+    ) -> Option<EntryClaims> {
+        self.store.__private_claim_entries(requests, entries).await
     }
 
     fn __private_has_other_owners(&self) -> bool {

@@ -1,10 +1,12 @@
 //! The [`QueueStore`] implementation. Each method calls one of the SQL functions in `sql/queue` or `sql/additive`.
 
 mod accept;
+pub(crate) mod accept_new;
 mod amend;
 pub(crate) mod attach;
 mod by_id;
 mod by_number;
+pub(crate) mod claim;
 mod delay;
 mod erase;
 mod finish;
@@ -34,7 +36,7 @@ use tokio_postgres::{Row, Transaction};
 use self::attach::AttachArguments;
 use self::finish::FinishArguments;
 use self::settle::WriteWithChanges;
-use crate::config::Names;
+use crate::config::PostgresConfig;
 use crate::durability::preserve_commit_level;
 use crate::error::{CallError, classify};
 use crate::group_commit::GroupCommit;
@@ -86,6 +88,8 @@ pub(crate) struct Statements {
     by_number: by_number::Statements,
     in_order: in_order::Statements,
     accept: String,
+    accept_new: String,
+    claim: String,
     amend: String,
     hand_over: String,
     end_delay: String,
@@ -105,7 +109,8 @@ pub(crate) struct Statements {
 }
 
 impl Statements {
-    pub(crate) fn new(names: &Names, allow_read_only: bool) -> Self {
+    pub(crate) fn new(config: &PostgresConfig) -> Self {
+        let names = &config.names;
         let call = |function: &str, params: usize| {
             names.render(&format!("SELECT * FROM @@queue_{function}({})", placeholders(1, params)))
         };
@@ -117,6 +122,8 @@ impl Statements {
             by_number: by_number::Statements::new(names),
             in_order: in_order::Statements::new(names),
             accept: accept::statement(names),
+            accept_new: accept_new::statement(names),
+            claim: claim::statement(names, config.durable_claims),
             amend: amend::statement(names),
             hand_over: write("hand_over", 15),
             end_delay: delay::statement(names),
@@ -128,7 +135,7 @@ impl Statements {
             note: write("note", 3),
             dead_letter: write("bury", 8),
             stats: names.render(&with_overdue(STATS)),
-            stats_read_only: allow_read_only.then(|| names.render(&with_overdue(STATS_READ_ONLY))),
+            stats_read_only: config.allow_read_only.then(|| names.render(&with_overdue(STATS_READ_ONLY))),
             list: call("list", 4),
             remove_dead_letters: write("unbury", 3),
         }
@@ -288,7 +295,10 @@ impl QueueStore for PostgresStore {
     }
 
     async fn accept(&self, requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>> {
-        accept::accept(&self.inner, &requests).await
+        match accept_new::accept(&self.inner, &requests).await? {
+            Some(accepted) => Ok(vec![accepted]),
+            None => accept::accept(&self.inner, &requests).await,
+        }
     }
 
     async fn hold(&self, holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>> {

@@ -31,6 +31,7 @@ pub(crate) fn with_literals(sql: &str) -> String {
     let numbers = [
         ("@STATE_RUNNING", RUNNING),
         ("@STATE_DEAD_LETTERING", DEAD_LETTERING),
+        ("@STATE_RELEASED", RELEASED),
         ("@STATE_COMPLETED", COMPLETED),
         ("@STATE_FAILED", FAILED),
         ("@ENDED_BY_COMPLETION", BY_COMPLETION),

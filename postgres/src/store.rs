@@ -13,11 +13,13 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::__private::EntryClaims;
 use einmal::__private::advisory;
 use einmal::__private::tx_capacity::{PoolSize, TxCapacity};
 use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
 };
+use einmal::store::queue::EntryId;
 use einmal::store::queue::QueueStore;
 use einmal::store::steps::StepStore;
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
@@ -150,6 +152,8 @@ pub(crate) struct StoreInner {
     pub(crate) outcomes: crate::single_write::Statements,
     claims: GroupCommit<ClaimRequest>,
     pub(crate) try_claims: GroupCommit<TryClaim>,
+    pub(crate) entry_claims: GroupCommit<queue::claim::EntryClaim>,
+    pub(crate) new_requests: GroupCommit<queue::accept_new::NewRequest>,
     pub(crate) lookups: Lookups,
     settles: GroupCommit<SettleRequest>,
     pub(crate) writes_with_changes: GroupCommit<WriteWithChanges>,
@@ -316,10 +320,12 @@ impl PostgresStore {
             outcomes: crate::single_write::Statements::new(&config.names),
             claims: GroupCommit::new(calls),
             try_claims: GroupCommit::new(calls),
+            entry_claims: GroupCommit::new(calls),
+            new_requests: GroupCommit::new(calls),
             lookups: Lookups::new(&config.names, calls),
             settles: GroupCommit::new(calls),
             writes_with_changes: GroupCommit::new(calls),
-            queue: queue::Statements::new(&config.names, config.allow_read_only),
+            queue: queue::Statements::new(&config),
             has_additive_privileges: false.into(),
             steps: StepCalls::new(&config, calls),
             list_sql: list::Statements::new(&config.names),
@@ -374,6 +380,8 @@ impl PostgresStore {
     pub async fn rest(&self) {
         self.inner.claims.wait_idle().await;
         self.inner.try_claims.wait_idle().await;
+        self.inner.entry_claims.wait_idle().await;
+        self.inner.new_requests.wait_idle().await;
         self.inner.lookups.wait_idle().await;
         self.inner.settles.wait_idle().await;
         self.inner.steps.writes.wait_idle().await;
@@ -538,6 +546,14 @@ impl DedupStore for PostgresStore {
     async fn close_store(&self) -> Result<(), StoreError> {
         self.rest().await;
         Ok(())
+    }
+
+    async fn __private_claim_entries(
+        &self,
+        requests: &[ClaimRequest],
+        entries: &[EntryId],
+    ) -> Option<EntryClaims> {
+        queue::claim::claim(&self.inner, requests, entries).await
     }
 
     fn __private_has_other_owners(&self) -> bool {

@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::__private::EntryClaims;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
     Transition, state,
 };
+use einmal::store::queue::EntryId;
 use einmal::store::queue::QueueStore;
 use einmal::store::steps::StepStore;
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
@@ -281,6 +283,14 @@ impl DedupStore for RedisStore {
     async fn close_store(&self) -> Result<(), StoreError> {
         // The connections close when the last clone is dropped.
         Ok(())
+    }
+
+    async fn __private_claim_entries(
+        &self,
+        _requests: &[ClaimRequest],
+        _entries: &[EntryId],
+    ) -> Option<EntryClaims> {
+        None
     }
 
     fn __private_has_other_owners(&self) -> bool {

@@ -8,9 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use einmal::__private::EntryClaims;
 use einmal::claim::{
     ClaimAnswer, ClaimRequest, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest, Transition,
 };
+use einmal::store::queue::EntryId;
 use einmal::store::queue::QueueStore;
 use einmal::store::steps::StepStore;
 use einmal::store::{ExpireRequest, ExpiredPage, LocalState, RecordPage, RecordQuery};
@@ -204,6 +206,15 @@ impl<S: DedupStore> DedupStore for FaultyStore<S> {
 
     async fn close_store(&self) -> Result<(), StoreError> {
         self.inner.close_store().await
+    }
+
+    /// Every claim goes through `claim_many`, where its faults apply.
+    async fn __private_claim_entries(
+        &self,
+        _requests: &[ClaimRequest],
+        _entries: &[EntryId],
+    ) -> Option<EntryClaims> {
+        None
     }
 
     fn __private_has_other_owners(&self) -> bool {

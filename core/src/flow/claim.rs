@@ -1,6 +1,7 @@
 //! Step 1: claims the keys of a batch in one call to the store.
 
 pub(crate) mod conflicts;
+mod entries;
 pub(super) mod lease;
 pub(super) mod renewal;
 pub(crate) mod single_write;
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
+use self::entries::ClaimedEntries;
 use self::single_write::{ClaimKind, traceable};
 use super::disposition::{Later, Settled};
 use super::execution::batch::BatchRole;
@@ -323,6 +325,12 @@ async fn call_store(
             single_write.claim(flow, subjects, order, requests, kinds)
         });
         return Box::pin(flow.client.call_many(look_up, count, limit)).await;
+    }
+    if let Some(entries) = ClaimedEntries::new(subjects, &requests) {
+        let count = requests.len();
+        let claim =
+            flow.client.store.claim_through(requests, is_paused, |requests| entries.claim(flow, requests));
+        return Box::pin(flow.client.call_many(claim, count, limit)).await;
     }
     flow.client.claim(requests, is_paused, limit).await
 }

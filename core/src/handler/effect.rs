@@ -9,7 +9,7 @@ use scopeguard::ScopeGuard;
 use tracing::Span;
 
 use super::Reply;
-use super::provisional::{AnyTx, require_single_write};
+use super::provisional::{AnyTx, keep_begun, require_single_write};
 use crate::claim::{Claim, SettleRequest};
 use crate::error::StoreError;
 use crate::outbox::Sender;
@@ -172,8 +172,9 @@ impl<S: TransactionalStore> Commit for OpenTransaction<S> {
 
     async fn commit_outcomes(self: Box<Self>, finish: Finish<'_>) -> Result<Finished<AnyTx>, StoreError> {
         let (store, tx) = ScopeGuard::into_inner(self.open);
-        Ok(match require_single_write(&*store)?.commit_outcomes(tx, finish).await? {
-            Finished::Committed(next) => Finished::Committed(next.map(|tx| Box::new(tx) as AnyTx)),
+        let finished = require_single_write(&*store)?.commit_outcomes(tx, finish).await?;
+        Ok(match finished {
+            Finished::Committed(next) => Finished::Committed(next.map(|tx| keep_begun(store, tx))),
             Finished::Conflict => Finished::Conflict,
         })
     }

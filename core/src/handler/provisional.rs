@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use scopeguard::ScopeGuard;
 
 use super::{Context, HeldClaim};
 use crate::claim::{ClaimAnswer, ClaimRequest};
@@ -15,8 +16,16 @@ use crate::message::fingerprint::Fingerprint;
 use crate::store::single_write::{Begin, Lookup, LookupResponse, Marker, NewKey, SingleWriteStore};
 use crate::store::transactional::TransactionalStore;
 
-/// A store's transaction, without its type.
+/// A [`Begun`], without its type.
 pub(crate) type AnyTx = Box<dyn Any + Send>;
+
+/// A transaction that another message's commit has begun. It goes back to its store unless a handler takes it.
+type Begun<Tx> = ScopeGuard<Tx, Box<dyn FnOnce(Tx) + Send>>;
+
+pub(super) fn keep_begun<S: TransactionalStore>(store: Arc<S>, tx: S::Tx) -> AnyTx {
+    let begun: Begun<S::Tx> = scopeguard::guard(tx, Box::new(move |tx| S::__private_abandon(&store, tx)));
+    Box::new(begun)
+}
 
 /// What a provisional claim needs besides the claim itself.
 #[derive(Debug)]
@@ -71,9 +80,9 @@ pub(super) async fn begin<S: TransactionalStore>(
         tx
     };
     if let [only] = contexts
-        && let Some(Ok(tx)) = only.held().take_begun().map(AnyTx::downcast)
+        && let Some(Ok(begun)) = only.held().take_begun().map(AnyTx::downcast::<Begun<S::Tx>>)
     {
-        return Ok(hand_out(*tx));
+        return Ok(hand_out(ScopeGuard::into_inner(*begun)));
     }
     let keys: Vec<_> = contexts.iter().map(|context| context.held().new_key()).collect();
     let begin = Begin { keys: &keys, time_limit };

@@ -13,10 +13,14 @@ use tokio_util::sync::CancellationToken;
 use super::queue::{EntryId, EntryLocation, History, NoteRequest, QueueName};
 use super::taken_entries::Ticket;
 use super::timed::TimedStore;
+use crate::claim::ClaimAnswer;
 use crate::clock::Timestamp;
 use crate::error::StoreError;
 use crate::message::stand_in::StandInKey;
 use crate::process_state::server::ServerId;
+
+/// The response to each claim of an entry, and whether that entry is known not to be cancelled.
+pub type EntryClaims = Vec<Result<(ClaimAnswer, bool), StoreError>>;
 
 /// How often a handler that awaits a cancellation request polls the store.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -69,11 +73,17 @@ pub(crate) struct QueuedEntry {
     pub(crate) taken: (Duration, Duration),
     /// Its age at its first attempt. It is set only if the deadline counts from then.
     pub(crate) initial_wait: OnceLock<Duration>,
+    /// The monotonic time at which the store last had no cancellation of it, under its current claim.
+    pub(crate) uncancelled_at: Mutex<Option<Duration>>,
 }
 
 impl QueuedEntry {
     pub(crate) fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn uncancelled_at(&self) -> MutexGuard<'_, Option<Duration>> {
+        self.uncancelled_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether the entry was taken before a failover. The new server may lack it, or have earlier entries of
@@ -82,8 +92,9 @@ impl QueuedEntry {
         self.run.server != self.store.server()
     }
 
-    /// Records that the entry has a slot.
+    /// Records that the entry has a slot, and is about to be claimed.
     pub(crate) fn start(&self) {
+        *self.uncancelled_at() = None;
         self.ticket.start();
         self.run.started_at.get_or_init(|| self.store.clock.monotonic());
     }

@@ -4,7 +4,10 @@
 //! no error and flow control can still hold it back, and not in the pool.
 
 mod connect_failures;
+mod direct_runs;
 mod successor;
+#[cfg(test)]
+mod tests;
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,6 +19,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 pub(crate) use self::connect_failures::ConnectFailures;
+use crate::claim::{Claim, Token};
 use crate::clock::{Clock, SystemClock, timeout};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::health::IssueText;
@@ -56,6 +60,8 @@ struct Inner {
     /// All HTTP routes count as one consumer.
     routes: TxShare,
     has_routes: AtomicBool,
+    /// Whether a commit may begin the transaction of its slot's next holder.
+    has_successors: AtomicBool,
     unknown_size_warning: Once,
     first_wait: Once,
     state: Mutex<State>,
@@ -87,6 +93,8 @@ struct State {
 #[derive(Debug)]
 struct Run {
     key: DedupKey,
+    /// The token of its claim, if it is a [direct](direct_runs) run.
+    direct: Option<Token>,
     began: Duration,
     time_limit: Duration,
     /// Until this is set, the run waits for the database or the pool, and its handler holds no connection.
@@ -267,6 +275,7 @@ impl TxCapacity {
             max_request_wait,
             routes,
             has_routes: AtomicBool::new(false),
+            has_successors: AtomicBool::new(matches!(size, PoolSize::Dedicated(_))),
             unknown_size_warning: Once::new(),
             first_wait: Once::new(),
             state: Default::default(),
@@ -409,6 +418,7 @@ impl TxCapacity {
             partition,
             ticket,
             is_granted,
+            is_direct: false,
             successor: None,
         }
     }
@@ -458,6 +468,7 @@ pub struct TxSlot {
     partition: Option<u64>,
     ticket: u64,
     is_granted: bool,
+    is_direct: bool,
     /// The ticket of the waiter that gets this slot next.
     successor: Option<u64>,
 }
@@ -497,8 +508,9 @@ impl TxSlot {
     }
 
     /// Records which handler uses this slot. A batch is named by its first message.
-    pub(crate) fn record_run(&self, key: &DedupKey, began: Duration, time_limit: Duration) {
-        let run = Run { key: key.clone(), began, time_limit, has_transaction: false };
+    pub fn record_run(&self, claim: &Claim, began: Duration, time_limit: Duration) {
+        let direct = self.is_direct.then_some(claim.token);
+        let run = Run { key: claim.key.clone(), direct, began, time_limit, has_transaction: false };
         self.capacity.state().runs.insert(self.ticket, run);
     }
 
@@ -544,44 +556,5 @@ impl Drop for TxSlot {
         let next = self.capacity.grant_next(&mut state, self.successor);
         drop(state);
         next.and_then(|next| next.waker).into_iter().for_each(Waker::wake);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn workers_leave_a_slot_to_routes() {
-        let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO);
-        capacity.reserve_for_routes();
-        let workers: Vec<_> = (0..4).map(|_| capacity.request(&TxShare::default(), None)).collect();
-        assert_eq!(workers.iter().filter(|slot| slot.is_granted()).count(), 3);
-        for _ in 0..2 {
-            assert!(capacity.request(&capacity.0.routes, None).is_granted());
-        }
-    }
-
-    #[test]
-    fn jobs_and_requests_take_turns_for_the_only_slot() {
-        let capacity = TxCapacity::new(PoolSize::Shared(2), Duration::ZERO);
-        let (jobs, webhook) = (TxShare::default(), TxShare::default());
-        webhook.mark_as_requests();
-        let request = |name| {
-            let share = match name {
-                'j' => &jobs,
-                'w' => &webhook,
-                _ => &capacity.0.routes,
-            };
-            (name, capacity.request(share, None))
-        };
-        let mut slots = Vec::from_iter("jjjjjrwrw".chars().map(request));
-        let mut turns = String::new();
-        while let Some(index) =
-            slots.iter().position(|(_, slot)| capacity.state().holders.contains(&slot.ticket))
-        {
-            turns.push(slots.remove(index).0);
-        }
-        assert_eq!(turns, "jrjwjrjwj");
     }
 }

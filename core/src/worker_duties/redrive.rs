@@ -28,6 +28,7 @@ use crate::operator::redrive::candidate::{Candidate, Candidates, RedriveDecision
 use crate::operator::redrive::progress::{MAX_IN_FLIGHT, Progress, RunOutcome};
 use crate::operator::redrive::split::Split;
 use crate::operator::redrive::{DONE, HALTED, Plan, STOPPED, delta_decode, plan_key, short_id};
+use crate::policy::Backoff;
 use crate::queue_format::{accept_redriven, entry_id};
 use crate::store::lease_holder::LeaseHolder;
 use crate::store::queue::{
@@ -38,10 +39,8 @@ use crate::store::system_tables::{encoding_error, find, redrive_queue};
 
 /// The lease on a queue's redrives. If their worker dies, another worker takes over after this time.
 const LEASE: Duration = Duration::from_secs(6);
-/// The pause after a round that examined dead letters.
-const BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// The pause after a round that only waited for outcomes.
-const IDLE_PAUSE: Duration = Duration::from_millis(200);
+/// The pause between rounds. It grows while they only wait for outcomes.
+const PAUSE: Backoff = Backoff::doubling(Duration::from_millis(20), Duration::from_millis(200));
 /// A slow store makes for long rounds. The rate limit allows the runs of the last round's duration, up to this time.
 const MAX_CREDIT: Duration = Duration::from_secs(5);
 /// How long a redrive with nothing left to start waits for outcomes, before each check for a later redrive.
@@ -162,6 +161,7 @@ async fn execute(
     let mut saved_note = None;
     let mut renewed_at = None;
     let mut give_way_at = None;
+    let mut pause = PAUSE.initial;
     let mut last_round_at = operator.store.clock.monotonic();
     loop {
         let now = operator.store.clock.monotonic();
@@ -210,11 +210,8 @@ async fn execute(
             _ if is_stopped => STOPPED,
             _ => {
                 is_stopped = note_state.cancel;
-                operator
-                    .store
-                    .clock
-                    .sleep(if run.progress.next > next { BUSY_PAUSE } else { IDLE_PAUSE })
-                    .await;
+                pause = if run.progress.next > next { PAUSE.initial } else { PAUSE.after(pause) };
+                operator.store.clock.sleep(pause).await;
                 continue;
             }
         };
@@ -362,7 +359,7 @@ impl Execution<'_> {
         let snoozing = Snoozed::new(&self.runs, self.in_order).count();
         let first = self.progress.next;
         let mut bytes = 0;
-        self.next_at = self.next_at.max(now.saturating_sub(last_round.clamp(IDLE_PAUSE, MAX_CREDIT)));
+        self.next_at = self.next_at.max(now.saturating_sub(last_round.clamp(PAUSE.max, MAX_CREDIT)));
         loop {
             let (capacity, rate) = self.progress.allowed(&self.plan.options, snoozing);
             let run_interval = Duration::from_secs(1) / rate.max(1);

@@ -105,7 +105,7 @@ impl<P: TxPool> Inbox<P> {
         let started = Instant::now();
         self.shielded(async move {
             let mut tx = inbox.open(attempt).await?;
-            let (first, limit_params) = inbox.first_statements(TimeLimits { paused_idle: 0, ..limits });
+            let (first, limit_params) = inbox.first_statements(limits.never_paused());
             let params = Vec::from_iter(limit_params.into_iter().chain(params));
             let error = match P::execute(&mut tx, statement(first), &params).await {
                 Ok(rows) => return Ok(Some((tx, rows))),
@@ -186,11 +186,17 @@ impl<P: TxPool> Inbox<P> {
 
     /// Returns an empty transaction, on a spare connection or on one from the pool.
     async fn open(&self, attempt: Attempt) -> Result<P::Tx, String> {
-        let (mut tx, acquired_at) = match self.take_spare(attempt.token).await {
-            Some(spare) => spare,
-            None => (self.begin_on_pool().await?, Instant::now()),
+        let mut tx = if self.capacity.is_direct(attempt.token) {
+            let (tx, acquired_at) = match self.take_spare(attempt.token).await {
+                Some(spare) => spare,
+                None => (self.begin_on_pool().await?, Instant::now()),
+            };
+            self.spares.record_use(attempt.token, acquired_at);
+            tx
+        } else {
+            self.return_spare();
+            self.begin_on_pool().await?
         };
-        self.spares.record_use(attempt.token, acquired_at);
         // The handler may have failed on a stale statement without passing the client's error on.
         if attempt.is_retry {
             P::clear_statement_cache(&mut tx).await.map_err(error_text::<P>)?;
@@ -245,7 +251,7 @@ impl<P: TxPool> Inbox<P> {
     }
 
     /// Returns the statements that check what must be checked now, and the parameters that they begin with.
-    fn first_statements(&self, limits: TimeLimits) -> (&FirstStatements, [String; LIMIT_PARAMS]) {
+    pub(super) fn first_statements(&self, limits: TimeLimits) -> (&FirstStatements, [String; LIMIT_PARAMS]) {
         let stale_age = self.stale.min_age();
         let params = [
             limits.idle.to_string(),

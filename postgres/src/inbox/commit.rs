@@ -4,7 +4,8 @@
 //! refuses by raising an error. Such a request can't have parameters, and its text, with the keys, can reach the logs of
 //! the client and the server. An outcome that has a result therefore takes two requests.
 //!
-//! The check of an ordinary claim also removes the queue entries that its handlers have finished.
+//! The check of an ordinary claim also removes the queue entries that its handlers have finished. The request of a single
+//! write can also insert the outcome of the next message, whose transaction then needs no request before its handler.
 //!
 //! Invariants:
 //!
@@ -16,18 +17,23 @@
 //!   Tested by `entry_is_removed_only_with_its_outcome`.
 //! - At `READ COMMITTED`, the removal takes no request of its own.
 //!   Tested by `job_is_removed_in_the_statement_of_its_outcome`.
+//! - The next message's insert can't fail a commit.
+//!   Tested by `commit_succeeds_whatever_keeps_its_successor_from_beginning`.
 
 use std::sync::atomic::Ordering;
 
 use einmal::StoreError;
 use einmal::claim::{SettleRequest, Transition};
 use einmal::store::queue::QueueChanges;
+use einmal::store::single_write::Begin;
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
 use scopeguard::ScopeGuard;
 
 use super::errors::explain;
+use super::functions::complete_params;
 use super::spares::Turn;
+use super::statements::Settle;
 use super::{ClientError, Inbox, TxPool};
 use crate::begin::next_in_lane;
 use crate::commit::{NOT_HELD, arguments, confirm_refusal};
@@ -41,26 +47,54 @@ pub(super) enum Failed<E> {
     Commit(E),
 }
 
+/// What a request that has committed leaves on its connection.
+enum Chained {
+    Empty,
+    /// The transaction has the next message's outcome.
+    Begun,
+    Failed,
+}
+
 /// The result of [`Inbox::check_and_commit`].
 pub(super) enum Joined<P: TxPool> {
-    Sent(Result<(), Failed<P::Error>>),
+    /// A commit that succeeds returns the next message's transaction, if it has begun that.
+    Sent(Result<Option<P::Tx>, Failed<P::Error>>),
     /// The statements need separate requests, so the transaction is still open.
     NotSent(P::Tx),
 }
 
 impl<P: TxPool> Inbox<P> {
-    /// Sends `sql`, which is a check followed by `COMMIT AND CHAIN`, as one request.
-    pub(super) async fn check_and_commit(&self, tx: P::Tx, sql: &str, turn: Option<Turn>) -> Joined<P> {
+    /// Sends `sql`, which is a check followed by `COMMIT AND CHAIN`, as one request. If the connection may pass on, the
+    /// request also begins `next`.
+    pub(super) async fn check_and_commit(
+        &self,
+        tx: P::Tx,
+        mut sql: String,
+        turn: Option<Turn>,
+        next: Option<Begin<'_>>,
+    ) -> Joined<P> {
         let mut tx = self.hold(tx);
-        let sent = match P::__private_execute_each(&mut tx, sql) {
-            Some(results) => Some((self.chain(turn), read_results(results).await)),
+        let chain = self.chain(turn);
+        if let Some(begin) = next.filter(|_| chain.is_some()).and_then(|next| self.begin_write(&next)) {
+            sql.extend(["; ", &begin]);
+        }
+        let sent = match P::__private_execute_each(&mut tx, &sql) {
+            Some(results) => Some(read_results(results).await),
             None => None,
         };
-        let Some((chain, sent)) = sent else { return Joined::NotSent(ScopeGuard::into_inner(tx)) };
-        if sent.is_ok() {
-            self.pass_on(ScopeGuard::into_inner(tx), chain);
-        }
-        Joined::Sent(sent)
+        let Some(sent) = sent else { return Joined::NotSent(ScopeGuard::into_inner(tx)) };
+        Joined::Sent(sent.map(|chained| match chained {
+            Chained::Begun => {
+                self.record_successor(chain);
+                Some(ScopeGuard::into_inner(tx))
+            }
+            Chained::Empty => {
+                self.pass_on(ScopeGuard::into_inner(tx), chain);
+                None
+            }
+            // The guard rolls back, and the next message finds the reason when it begins by itself.
+            Chained::Failed => None,
+        }))
     }
 
     /// Writes `requests` of ordinary claims and `removals`, which add no entries. Commits if all requests apply.
@@ -70,17 +104,9 @@ impl<P: TxPool> Inbox<P> {
         requests: &[SettleRequest],
         removals: &[QueueChanges],
     ) -> Result<bool, StoreError> {
-        let mut params = Vec::from(arguments(&self.store.inner, requests).text_params());
-        let settle = if removals.is_empty() {
-            &self.sql.settle
-        } else {
-            let [.., queues, orders, numbers, owners] =
-                AttachArguments::new(removals.iter().map(|changes| (1, changes))).text_params();
-            params.extend([queues, orders, numbers, owners]);
-            &self.sql.settle_and_remove
-        };
+        let (settle, params) = self.settle_statement(requests, removals);
         let joined = if self.may_join_commit(requests) {
-            self.check_and_commit(tx, &settle.and_commit(&params), turn(requests)).await
+            self.check_and_commit(tx, settle.and_commit(&params), turn(requests), None).await
         } else {
             Joined::NotSent(tx)
         };
@@ -88,11 +114,29 @@ impl<P: TxPool> Inbox<P> {
             Joined::NotSent(tx) => {
                 return self.commit_after(tx, requests, &settle.with_params, &params).await;
             }
-            Joined::Sent(Ok(())) => Ok(true),
+            Joined::Sent(Ok(_)) => Ok(true),
             Joined::Sent(Err(Failed::Check(error))) if is_not_held::<P>(&error) => Ok(false),
             Joined::Sent(Err(Failed::Check(error) | Failed::Commit(error))) => Err(error),
         };
         self.conclude(requests, committed).await
+    }
+
+    fn settle_statement(
+        &self,
+        requests: &[SettleRequest],
+        removals: &[QueueChanges],
+    ) -> (&Settle, Vec<String>) {
+        if let Some(params) = complete_params(&self.store.inner, requests, removals) {
+            return (&self.sql.complete, params);
+        }
+        let mut params = Vec::from(arguments(&self.store.inner, requests).text_params());
+        if removals.is_empty() {
+            return (&self.sql.settle, params);
+        }
+        let [.., queues, orders, numbers, owners] =
+            AttachArguments::new(removals.iter().map(|changes| (1, changes))).text_params();
+        params.extend([queues, orders, numbers, owners]);
+        (&self.sql.settle_and_remove, params)
     }
 
     /// Postponed removals need statements around the commit. After a handler's own commit, the client may not know that
@@ -154,9 +198,14 @@ fn turn(requests: &[SettleRequest]) -> Option<Turn> {
     requests.first().map(|first| Turn { ending: first.claim.token, next: next_in_lane(requests) })
 }
 
-async fn read_results<E>(mut results: BoxStream<'_, Result<(), E>>) -> Result<(), Failed<E>> {
+async fn read_results<E>(mut results: BoxStream<'_, Result<u64, E>>) -> Result<Chained, Failed<E>> {
     results.try_next().await.map_err(Failed::Check)?;
-    results.try_collect().await.map_err(Failed::Commit)
+    results.try_next().await.map_err(Failed::Commit)?;
+    Ok(match results.try_collect::<Vec<_>>().await.as_deref() {
+        Ok([1]) => Chained::Begun,
+        Ok(_) => Chained::Empty,
+        Err(_) => Chained::Failed,
+    })
 }
 
 fn is_not_held<P: TxPool>(error: &P::Error) -> bool {

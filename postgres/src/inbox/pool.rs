@@ -74,13 +74,13 @@ pub trait TxPool: Send + Sync + 'static {
         None
     }
 
-    /// Sends the statements in `sql` as one request, and yields an item for each of them, up to the first that fails.
+    /// Sends the statements in `sql` as one request, and yields the row count of each, up to the first that fails.
     /// Returns `None`, and sends nothing, if the client can't tell which statement failed.
     #[doc(hidden)]
     fn __private_execute_each<'a>(
         _tx: &'a mut Self::Tx,
         _sql: &'a str,
-    ) -> Option<BoxStream<'a, Result<(), Self::Error>>> {
+    ) -> Option<BoxStream<'a, Result<u64, Self::Error>>> {
         None
     }
 

@@ -1,7 +1,8 @@
 //! The [`SingleWriteStore`] implementation for the user's pool. A transaction consists of `BEGIN`, the insert, the
 //! handler's statements, a final check, and `COMMIT`.
 //!
-//! With sqlx, the check and the commit are [one request](super::commit), unless the check must change a record.
+//! With sqlx, the check and the commit are [one request](super::commit), unless the check must change a record. Under a
+//! backlog, that request also has the next message's `BEGIN` and insert.
 //!
 //! Invariants:
 //!
@@ -82,10 +83,10 @@ impl<P: TxPool> SingleWriteStore for Inbox<P> {
     async fn commit_outcomes(&self, tx: P::Tx, finish: Finish<'_>) -> Result<Finished<P::Tx>, StoreError> {
         let key = finish.completed.first().map(|first| &first.claim.key);
         match self.finish_and_commit(tx, finish).await {
-            Ok(()) => {
+            Ok(next) => {
                 key.into_iter().for_each(|key| self.store.inner.suspects.remove(key));
                 self.store.inner.remember_committed(finish.completed);
-                Ok(Finished::Committed(None))
+                Ok(Finished::Committed(next))
             }
             Err(Refusal::ReadOnly) => {
                 self.store.inner.connections.reconnect_all();
@@ -137,7 +138,8 @@ impl<P: TxPool> Inbox<P> {
         Ok(!self.store.rows(sql, &[(&key, Type::BYTEA), (&token, Type::BYTEA)]).await?.is_empty())
     }
 
-    async fn finish_and_commit(&self, tx: P::Tx, finish: Finish<'_>) -> Result<(), Refusal> {
+    /// Returns the next transaction, if the commit has begun it.
+    async fn finish_and_commit(&self, tx: P::Tx, finish: Finish<'_>) -> Result<Option<P::Tx>, Refusal> {
         let mut tx = self.hold(tx);
         if !finish.unused.is_empty() {
             let keys = bytea_array_literal(finish.unused.iter().map(|claim| Some(claim.key.encode())));
@@ -148,26 +150,29 @@ impl<P: TxPool> Inbox<P> {
         let turn = finish.completed.first().map(|first| Turn { ending: first.claim.token, next });
         let joined = if self.may_join_finish(finish) {
             let sql = self.sql.finish_and_commit(finish.completed.len());
-            self.check_and_commit(tx, &sql, turn).await
+            self.check_and_commit(tx, sql, turn, finish.next).await
         } else {
             Joined::NotSent(tx)
         };
         let committed = match joined {
-            Joined::Sent(Ok(())) => Ok(()),
+            Joined::Sent(Ok(next)) => Ok(next),
             Joined::Sent(Err(Failed::Check(error))) => return Err(Refusal::from_check::<P>(error)),
             Joined::Sent(Err(Failed::Commit(error))) => Err(error),
             Joined::NotSent(tx) => {
                 let mut tx = self.hold(tx);
                 self.finish(&mut tx, finish).await?;
-                self.send_commit(ScopeGuard::into_inner(tx), turn).await
+                self.send_commit(ScopeGuard::into_inner(tx), turn).await.map(|()| None)
             }
         };
-        let committed = committed.map_err(|error| explain::<P>(&error));
-        if let Err(ClientError::Server { .. }) = committed {
+        let error = match committed {
+            Ok(next) => return Ok(next),
+            Err(error) => explain::<P>(&error),
+        };
+        if let ClientError::Server { .. } = error {
             let keys = i64::try_from(finish.completed.len()).unwrap_or_default();
             single_write::uncount(&self.store.inner, keys).await;
         }
-        committed.map_err(Refusal::Client)
+        Err(Refusal::Client(error))
     }
 
     /// Returns whether the last statement can be sent with the commit, because no record needs a result or a restart of
@@ -217,7 +222,7 @@ impl<P: TxPool> Inbox<P> {
     }
 }
 
-fn insert_params(arguments: &InsertArguments<'_>) -> Vec<String> {
+pub(super) fn insert_params(arguments: &InsertArguments<'_>) -> Vec<String> {
     let bytes = match (&*arguments.keys, &*arguments.tokens, &*arguments.fingerprints) {
         // A text parameter cannot be NULL, so a missing fingerprint is sent as empty.
         ([key], [token], [fingerprint]) => {

@@ -3,10 +3,13 @@
 //! `COMMIT AND CHAIN` leaves an empty transaction, a *spare*. The message that takes it saves its `BEGIN` and the pool's
 //! two pings, and nobody has to end it. Its first statement still checks the server and sets the timeouts.
 //!
-//! A transaction takes a spare whenever there is one, so spares and transactions together never outnumber the slots.
+//! Only a [direct run](einmal::__private::tx_capacity::TxCapacity::is_direct) takes or leaves a spare. Any other
+//! transaction ends one before it asks the pool, so spares and transactions together never outnumber the slots.
 //!
 //! Invariants:
 //!
+//! - The pool's hooks run for each transaction that the user's code precedes.
+//!   Tested by `only_a_direct_run_takes_or_leaves_a_connection`.
 //! - The `now()` of a handler, which always has a slot, is never from before its turn.
 //!   Tested by `message_that_was_not_waiting_for_the_commit_gets_a_newer_transaction`.
 //! - A chained transaction does not write to a server that was made read-only.
@@ -28,7 +31,7 @@ use crate::begin::EarlyBegin;
 use crate::silence::spawn_cleanup;
 
 /// How long a spare waits to be taken, and also the most by which an inherited `now()` is out of date.
-const MAX_WAIT: Duration = Duration::from_millis(50);
+pub(super) const MAX_WAIT: Duration = Duration::from_millis(50);
 /// After this time a connection returns to its pool, which applies its maximum lifetime and its conditional hooks.
 const MAX_USE: Duration = Duration::from_secs(1);
 
@@ -76,7 +79,7 @@ impl Spares {
         self.is_allowed.store(true, Ordering::Relaxed);
     }
 
-    /// Records that the claim with `token` has begun a transaction. Without this, its commit leaves no spare.
+    /// Records that a direct run has begun the transaction of `token`. Without this, its commit leaves no spare.
     pub(super) fn record_use(&self, token: Token, acquired_at: Instant) {
         if self.is_allowed.load(Ordering::Relaxed) {
             let now = Instant::now();
@@ -106,6 +109,13 @@ impl<P: TxPool> Inbox<P> {
         acquired_at.elapsed() < MAX_USE
             && !self.expects_handler_commits.load(Ordering::Relaxed)
             && self.pool.__private_has_free_connection()
+    }
+
+    /// Records that a commit has begun the transaction of the next claim, which takes over the connection's age.
+    pub(super) fn record_successor(&self, chain: Option<Chain>) {
+        if let Some(Chain { acquired_at, begin: EarlyBegin { next: Some(token), .. } }) = chain {
+            self.spares.record_use(token, acquired_at);
+        }
     }
 
     /// Keeps the empty transaction that a commit has left if a message is waiting, and ends it otherwise.
@@ -145,13 +155,19 @@ impl<P: TxPool> Inbox<P> {
         Some((tx, spare.chain.acquired_at))
     }
 
+    /// Returns the connection of the oldest spare to the pool, for a transaction that may not take it.
+    pub(super) fn return_spare(&self) {
+        let oldest = self.spares.state().waiting.extract_if(.., |_| true).next();
+        self.end_spares(oldest);
+    }
+
     /// Returns the connections of all spares to the pool.
     pub(super) fn return_spares(&self) {
         let spares = std::mem::take(&mut self.spares.state().waiting);
         self.end_spares(spares);
     }
 
-    fn end_spares(&self, spares: Vec<Spare>) {
+    fn end_spares(&self, spares: impl IntoIterator<Item = Spare>) {
         for tx in spares.into_iter().filter_map(|spare| spare.tx.downcast().ok()) {
             self.end_empty(*tx);
         }

@@ -72,8 +72,9 @@ macro_rules! pool {
             fn __private_execute_each<'a>(
                 tx: &'a mut Self::Tx,
                 sql: &'a str,
-            ) -> Option<BoxStream<'a, Result<(), Self::Error>>> {
-                Some($sqlx::Executor::execute_many(&mut **tx, $trusted(sql)).map_ok(drop).boxed())
+            ) -> Option<BoxStream<'a, Result<u64, Self::Error>>> {
+                let results = $sqlx::Executor::execute_many(&mut **tx, $trusted(sql));
+                Some(results.map_ok(|result| result.rows_affected()).boxed())
             }
 
             fn __private_can_chain() -> bool {

@@ -4,17 +4,21 @@
 //! The first statement also sets the timeouts and checks the connection, which saves a round trip. It fails with
 //! [`NOT_OPEN`](crate::single_write::sql::NOT_OPEN) if the connection is not usable.
 
+use super::functions::{COMPLETE, COMPLETE_TYPES};
 use super::{IS_OPEN, TxPool};
 use crate::commit::NOT_HELD_MESSAGE;
+use crate::config::Names;
 use crate::durability::COMMIT_LEVEL;
 use crate::server::{CLIENT_CHECK_INTERVAL, DATABASE, NEEDS_CLIENT_CHECK, timeout_millis};
 use crate::settle::bytea_array_literal;
 use crate::single_write::Statements;
 use crate::stale::has_older_statements;
-use crate::store::StoreInner;
 
 /// The number of parameters of [`FirstStatements::set_limits`].
 pub(super) const LIMIT_PARAMS: usize = 6;
+
+/// An SQL condition that is true unless the server was made read-only since the transaction began.
+pub(super) const IS_STILL_WRITABLE: &str = "current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))";
 
 /// Applies the requests `$1` to `$12`, and then evaluates `@THEN`. It fails with [`NOT_HELD`](crate::commit::NOT_HELD)
 /// if one is not applied, or if the server was made read-only since the transaction began.
@@ -22,7 +26,7 @@ pub(super) const LIMIT_PARAMS: usize = 6;
 /// The functions overwrite the commit level, so they are called in the argument that follows it. The subqueries of
 /// [`preserve_commit_level`](crate::durability::preserve_commit_level) would double the time to plan the statement.
 const SETTLE: &str = "SELECT set_config('synchronous_commit', @LEVEL, CASE
-    WHEN current_setting('default_transaction_read_only') IN ('off', current_setting('einmal.default_read_only', true))
+    WHEN @IS_STILL_WRITABLE
         AND true = ALL (
             SELECT s.answer < 9 AND s.changed FROM @@settle($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12) s
         )
@@ -37,7 +41,7 @@ const SETTLE_TYPES: [&str; 16] = [
     "int8[]", "int4[]", "text[]", "int8[]", "int8[]", "int4[]",
 ];
 
-/// The two forms of a [`SETTLE`] statement.
+/// The two forms of a statement that settles ordinary claims.
 #[derive(Debug)]
 pub(super) struct Settle {
     pub(super) with_params: String,
@@ -45,12 +49,21 @@ pub(super) struct Settle {
 }
 
 impl Settle {
-    fn new(store: &StoreInner, then: &str) -> Self {
-        let parts =
-            [("@LEVEL", COMMIT_LEVEL), ("@THEN", then), ("@MESSAGE", NOT_HELD_MESSAGE), ("@OPEN", IS_OPEN)];
-        let template = parts.iter().fold(SETTLE.to_owned(), |sql, (name, part)| sql.replace(name, part));
-        let template = store.names.render(&template);
-        Self { with_params: bind(&template, 0, &SETTLE_TYPES), template }
+    fn new(names: &Names, sql: &str, types: &[&str]) -> Self {
+        let template = names.render(sql);
+        Self { with_params: bind(&template, 0, types), template }
+    }
+
+    fn many(names: &Names, then: &str) -> Self {
+        let parts = [
+            ("@IS_STILL_WRITABLE", IS_STILL_WRITABLE),
+            ("@LEVEL", COMMIT_LEVEL),
+            ("@THEN", then),
+            ("@MESSAGE", NOT_HELD_MESSAGE),
+            ("@OPEN", IS_OPEN),
+        ];
+        let sql = parts.iter().fold(SETTLE.to_owned(), |sql, (name, part)| sql.replace(name, part));
+        Self::new(names, &sql, &SETTLE_TYPES)
     }
 
     /// Returns a request that runs the statement with its `params` as literals, and commits.
@@ -75,13 +88,23 @@ pub(super) struct FirstStatements {
 }
 
 impl FirstStatements {
-    fn new(store: &StoreInner, is_usable: &str) -> Self {
+    /// Returns the statements without and with the check for stale statements. Both refuse a transaction unless it
+    /// `is_writable`, and is in the database that the SQL expression `database` names.
+    pub(super) fn both(names: &Names, is_writable: &str, database: &str) -> [Self; 2] {
+        let is_fresh = format!("NOT {}", has_older_statements("$6::text::int8"));
+        // Every parameter must be used, because some clients leave it to the server to find their types.
+        ["$6 = ''", &is_fresh].map(|is_fresh| {
+            Self::new(names, &format!("{is_writable} AND {DATABASE} = {database} AND {is_fresh}"))
+        })
+    }
+
+    fn new(names: &Names, is_usable: &str) -> Self {
         let set_limits = set_limits(is_usable);
         let is_set = format!(
             "(SELECT set_config('einmal.lock_timeout', current_setting('lock_timeout'), true)
             FROM ({set_limits} OFFSET 0) limits) IS NOT NULL"
         );
-        let first = Statements::with_guard(&store.names, "@SET_LIMITS");
+        let first = Statements::with_guard(names, "@SET_LIMITS");
         let with_limits =
             |sql: &str, types: &[&str]| bind(sql, LIMIT_PARAMS, types).replace("@SET_LIMITS", &is_set);
         let insert_types = |bytes| [bytes, bytes, bytes, "int8", "int8", "int8"];
@@ -108,24 +131,21 @@ pub(super) struct TextStatements {
     /// Both forms take a maximum age in seconds as their last parameter, and select no row in an older transaction.
     pub(super) finish_one: String,
     pub(super) finish_many: String,
-    /// The templates of [`Self::finish_and_commit`].
-    joined_one: String,
-    joined_many: String,
+    /// The names of two [functions](super::functions).
+    finish_writes: String,
+    pub(super) begin_write: String,
+    pub(super) complete: Settle,
     pub(super) settle: Settle,
     pub(super) settle_and_remove: Settle,
     pub(super) delete_unused: String,
 }
 
 impl TextStatements {
-    pub(super) fn new<P: TxPool>(store: &StoreInner) -> Self {
-        let is_writable = is_writable::<P>();
-        let is_usable = format!("{is_writable} AND {DATABASE} = $5");
-        // Every parameter must be used, because some clients leave it to the server to find their types.
-        let first = FirstStatements::new(store, &format!("{is_usable} AND $6 = ''"));
-        let is_stale = has_older_statements("$6::text::int8");
-        let first_if_stale = FirstStatements::new(store, &format!("{is_usable} AND NOT {is_stale}"));
+    pub(super) fn new<P: TxPool>(names: &Names) -> Self {
+        let is_writable = is_writable(P::__private_can_chain());
+        let [first, first_if_stale] = FirstStatements::both(names, is_writable, "$5");
 
-        let last = Statements::with_guard(&store.names, IS_OPEN);
+        let last = Statements::with_guard(names, IS_OPEN);
         let finish = |sql: &str, types: &[&str]| {
             bind(
                 &format!("{sql} HAVING date_part('epoch', clock_timestamp() - now()) <= ${}", types.len()),
@@ -133,7 +153,6 @@ impl TextStatements {
                 types,
             )
         };
-        let joined = |sql: &str| format!("{sql}; COMMIT AND CHAIN");
         Self {
             is_writable: format!("SELECT 1 WHERE {is_writable}"),
             first,
@@ -143,10 +162,11 @@ impl TextStatements {
                 &last.finish_many,
                 &["int8", "bytea[]", "bytea[]", "int2[]", "int8", "float8"],
             ),
-            joined_one: joined(&last.finish_one),
-            joined_many: joined(&last.finish_unchanged),
-            settle: Settle::new(store, "true"),
-            settle_and_remove: Settle::new(store, REMOVE),
+            finish_writes: names.render("@@finish_writes"),
+            begin_write: names.render("@@begin_write"),
+            complete: Settle::new(names, COMPLETE, &COMPLETE_TYPES),
+            settle: Settle::many(names, "true"),
+            settle_and_remove: Settle::many(names, REMOVE),
             delete_unused: bind(&last.delete_unused, 0, &["bytea[]"]),
         }
     }
@@ -156,17 +176,16 @@ impl TextStatements {
     ///
     /// A request with two statements can't have parameters. The chained transaction is the one that the client ends.
     pub(super) fn finish_and_commit(&self, completed: usize) -> String {
-        let sql = if completed == 1 { &self.joined_one } else { &self.joined_many };
-        sql.replace("$1", &completed.to_string())
+        format!("SELECT {}({completed}); COMMIT AND CHAIN", self.finish_writes)
     }
 }
 
-/// Returns an SQL condition that is true if a transaction of `P` may write.
+/// Returns an SQL condition that is true if a transaction may write.
 ///
 /// A chained transaction stays writable when a switchover makes the default read-only, so the default must be checked
 /// too. Other pools may override the default on purpose.
-fn is_writable<P: TxPool>() -> &'static str {
-    if P::__private_can_chain() {
+pub(super) const fn is_writable(can_chain: bool) -> &'static str {
+    if can_chain {
         "current_setting('transaction_read_only') = 'off' AND current_setting('default_transaction_read_only') = 'off'"
     } else {
         "current_setting('transaction_read_only') = 'off'"
@@ -190,7 +209,7 @@ fn set_limits(is_usable: &str) -> String {
     )
 }
 
-fn literal(text: &str) -> String {
+pub(super) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
 }
 

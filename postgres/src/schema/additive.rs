@@ -16,6 +16,7 @@ use super::busy_table::{self, TableLock};
 use super::{begin_migration, with_queue_settings};
 use crate::config::{Names, PostgresConfig};
 use crate::error::{CallError, classify, is_contended};
+use crate::inbox::functions::with_checks;
 use crate::pool::Connections;
 
 /// A schema change that running workers tolerate. See [`additive_migrations`].
@@ -119,6 +120,12 @@ const STEPS: &[Step] = &[
         lock: Some(TableLock::share("queue_aside")),
         sql: "CREATE INDEX IF NOT EXISTS @+queue_aside_sent ON @@queue_aside (id) WHERE substr(id, 14) = 'job'::bytea;",
     },
+    Step {
+        name: "inbox_calls",
+        requires: "meta",
+        lock: None,
+        sql: include_str!("../sql/additive/inbox_calls.sql"),
+    },
 ];
 
 /// The lock timeouts of successive tries at a step, which then start over. Workers queue up behind a step that waits
@@ -141,7 +148,7 @@ impl Step {
 
     fn statement(&self, names: &Names) -> String {
         let name = self.name;
-        let sql = with_queue_settings(self.sql);
+        let sql = with_checks(&with_queue_settings(self.sql), names);
         let is_pending = self.is_pending();
         names.render(&format!(
             "DO $step$ BEGIN IF {is_pending} THEN\n{sql}\n\

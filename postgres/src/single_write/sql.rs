@@ -110,6 +110,8 @@ ON CONFLICT (key) DO UPDATE SET flags = t.flags WHERE t.token IS DISTINCT FROM e
 pub(crate) struct Statements {
     pub(crate) insert_one: String,
     pub(crate) insert_many: String,
+    /// The part of each last statement that checks the transaction, and sets the level of its commit.
+    pub(crate) prepare_commit: String,
     pub(crate) finish_one: String,
     pub(crate) finish_unchanged: String,
     pub(crate) finish_many: String,
@@ -145,6 +147,7 @@ impl Statements {
         Self {
             insert_one: render(INSERT_ONE),
             insert_many: render(INSERT_MANY),
+            prepare_commit: render(PREPARE_COMMIT),
             finish_one: render(FINISH_ONE),
             finish_unchanged: render(FINISH_UNCHANGED),
             finish_many: render(FINISH_MANY),

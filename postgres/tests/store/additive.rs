@@ -19,7 +19,8 @@ use crate::common::pooler::Pooler;
 use crate::common::{WAIT_TIMEOUT, claim, connect_error, until_row};
 use crate::queue::pools::take_in_pool_and_cancel;
 
-const ALL_STEPS: [&str; 12] = [
+const ALL_STEPS: [&str; 13] = [
+    "step_inbox_calls",
     "step_purge_from",
     "step_queue_amend",
     "step_queue_aside_sent",
@@ -198,7 +199,7 @@ async fn schema_without_a_queue_is_refused_and_its_steps_stay_pending_until_the_
     }
     assert_eq!(
         applied_steps(&database).await,
-        ["step_purge_from", "step_replica_identity", "step_single_write"]
+        ["step_inbox_calls", "step_purge_from", "step_replica_identity", "step_single_write"]
     );
     let error = connect_error(config.clone()).await;
     assert!(
@@ -291,4 +292,29 @@ async fn migrate_gets_a_table_that_short_transactions_never_leave_free() {
     };
     tokio::join!(join_all([0.17, 0.19, 0.23, 0.29].map(&produce)), migration);
     assert_eq!(applied_steps(&database).await, ALL_STEPS);
+}
+
+/// A database keeps the functions that it has, and some of their text comes from the statements in Rust.
+#[tokio::test]
+async fn published_steps_never_change() {
+    let Some(database) = Database::create().await else { return };
+    let steps = additive_migrations(&database.config().build().unwrap());
+    let sql = String::from_iter(steps.into_iter().take(13).map(|step| step.sql));
+    let hash: String = database.client().await.query_one("SELECT md5($1)", &[&sql]).await.unwrap().get(0);
+    assert_eq!(hash, "6e3d110a702c98449354143c85c3b753", "add a step with new functions instead");
+}
+
+#[cfg(feature = "sqlx-0_8")]
+#[tokio::test]
+async fn inbox_names_the_grant_for_its_functions() {
+    let Some(database) = Database::create().await else { return };
+    let store = PostgresStore::migrate_and_connect(database.config().build().unwrap()).await.unwrap();
+    database.worker_role().await;
+    database.run("REVOKE EXECUTE ON FUNCTION einmal.finish_writes FROM PUBLIC").await;
+    let options = database.address.parse::<sqlx::postgres::PgConnectOptions>().unwrap();
+    let pool = sqlx::PgPool::connect_with(options.username(&database.name)).await.unwrap();
+    let error = einmal_postgres::Inbox::new(store.clone(), pool.clone()).await.unwrap_err().to_string();
+    let grant = &error[error.find("GRANT EXECUTE").unwrap()..];
+    database.run(&grant.replace("<role>", "@")).await;
+    einmal_postgres::Inbox::new(store, pool).await.unwrap();
 }

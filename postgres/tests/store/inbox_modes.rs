@@ -51,12 +51,13 @@ pub(crate) async fn begin<S: TransactionalStore>(store: &S, id: &str) -> (Claim,
     try_begin(store, request(id)).await.unwrap()
 }
 
-async fn try_begin<S: TransactionalStore>(store: &S, request: ClaimRequest) -> Option<(Claim, S::Tx)> {
+/// Returns the provisional claim that a worker makes after its lookup.
+pub(crate) async fn look_up<S: TransactionalStore>(store: &S, request: ClaimRequest) -> Claim {
     let store = store.single_write().unwrap();
     let (requests, scope) = (std::slice::from_ref(&request), request.key.scope());
     let lookup = Lookup { requests, scope, worker: request.token, sequence: 1, markers: &[] };
     let response = store.look_up(lookup).await.unwrap();
-    let claim = Claim {
+    Claim {
         key: request.key,
         token: request.token,
         fence: response.fence,
@@ -67,10 +68,14 @@ async fn try_begin<S: TransactionalStore>(store: &S, request: ClaimRequest) -> O
         alone: false,
         first_at: response.now,
         rules: request.rules,
-    };
+    }
+}
+
+async fn try_begin<S: TransactionalStore>(store: &S, request: ClaimRequest) -> Option<(Claim, S::Tx)> {
+    let claim = look_up(store, request).await;
     let keys = &[NewKey { claim: &claim, fingerprint: None }];
     let begin = Begin { keys, time_limit: Duration::MAX };
-    let tx = store.begin_with_outcomes(begin).await.ok()??;
+    let tx = store.single_write().unwrap().begin_with_outcomes(begin).await.ok()??;
     Some((claim, tx))
 }
 

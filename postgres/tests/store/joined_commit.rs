@@ -346,8 +346,9 @@ async fn job_is_removed_in_the_statement_of_its_outcome<P: Pool>() {
 
     let sent = String::from_utf8_lossy(&sent.lock().unwrap()).into_owned();
     // A zero byte ends the text of each statement, and sqlx sends a prepared statement's text once.
-    let removals = sent.split('\0').filter(|text| text.contains("queue_attach("));
-    assert_eq!(Vec::from_iter(removals.map(|text| text.contains("settle("))), [true]);
+    let removals =
+        sent.split('\0').filter(|text| text.contains("queue_attach(") || text.contains("complete("));
+    assert_eq!(Vec::from_iter(removals.map(|text| text.contains("complete("))), [true]);
 }
 
 async fn lost_reply_is_a_retryable_error_and_keeps_the_key_counted<P: Pool>() {

@@ -1,11 +1,13 @@
 //! Queue tests that are specific to PostgreSQL: user transactions, privileges, query plans and concurrent relays.
 
 mod conformance;
+mod entry_claims;
 pub(crate) mod in_order;
 mod plans;
 pub(crate) mod pools;
 mod relays;
 mod schema;
+mod shared_accepts;
 pub(crate) mod writes;
 
 use std::time::Duration;

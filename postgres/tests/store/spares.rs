@@ -1,6 +1,9 @@
 //! Tests of the connections that pass from a commit to a waiting message, as they do with sqlx.
 
+mod other_runs;
+mod probe;
 mod seen;
+mod successors;
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -18,11 +21,11 @@ use einmal_test_support::logs::Logs;
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
+use self::other_runs::*;
+use self::probe::*;
 use self::seen::{Note, TABLES};
-use crate::common::imitations::refusing;
+use self::successors::*;
 use crate::common::ledger::{MODES, Sql, run_worker, settings};
-use crate::common::pooler::Pooler;
-use crate::common::proxy::holding;
 use crate::common::{Schema, WAIT_TIMEOUT, claim, connect, dedicated, request, until_row};
 use crate::jobs::run_until_empty;
 
@@ -102,6 +105,12 @@ macro_rules! with_sqlx {
                 pool_whose_hooks_run_sql_gets_every_connection_back,
                 pool_behind_a_pooler_gets_every_connection_back,
                 pool_gets_every_connection_back_until_its_probe_has_passed,
+                probe_that_could_not_connect_is_repeated,
+                only_a_direct_run_takes_or_leaves_a_connection,
+                commit_begins_its_successor_with_the_usual_timeouts,
+                commit_succeeds_whatever_keeps_its_successor_from_beginning,
+                successors_return_their_connection_within_a_second,
+                busy_worker_sends_most_inserts_with_a_commit,
                 waiting_message_inherits_the_transaction,
                 message_that_was_not_waiting_for_the_commit_gets_a_newer_transaction,
                 message_gets_a_newer_transaction_after_a_slow_commit,
@@ -216,7 +225,10 @@ impl<P: Pool> Rig<P> {
         Box::pin(self.inbox.tx_capacity().unwrap().acquire_for_route().map(Result::unwrap))
     }
 
-    async fn begin(&self, claim: Claim, slot: TxSlot, at_commit: &str) -> Running<P> {
+    /// Begins as a worker's direct run does.
+    async fn begin(&self, claim: Claim, mut slot: TxSlot, at_commit: &str) -> Running<P> {
+        slot.mark_direct();
+        slot.record_run(&claim, Duration::ZERO, Duration::MAX);
         let mut tx = self.inbox.begin(&claim).await.unwrap();
         let id = claim.key.id().as_str();
         tx.run(self.schema.sql(&format!("INSERT INTO @.seen VALUES ('{id}', $${at_commit}$$)")))
@@ -349,49 +361,6 @@ async fn busy_worker_reuses_connections_and_each_message_has_its_own_transaction
         "SELECT concat(count(*), ' ', count(DISTINCT tx), ' ', bool_and('0' <> ALL (timeouts))) FROM @.seen";
     assert_eq!(rig.schema.select_text(sql).await, format!("{0} {0} t", 4 * MESSAGES));
     rig.until_idle().await;
-}
-
-async fn pool_whose_hooks_run_sql_gets_every_connection_back<P: Pool>() {
-    let Some(schema) = Schema::create().await else { return };
-    for (hook, reason) in [
-        (Hook::ResetAfterRelease, "hooks run SQL"),
-        (Hook::ResetBeforeAcquire, "hooks run SQL"),
-        (Hook::CloseAfterRelease, "replaces its connections"),
-    ] {
-        let rig = Rig::<P>::new(&schema, schema.store().await, schema.address(), ONE_SLOT, hook).await;
-        rig.assert_every_connection_returns(reason).await;
-    }
-}
-
-async fn pool_behind_a_pooler_gets_every_connection_back<P: Pool>() {
-    // This PgBouncer accepts the probe's startup option, and its sessions look like direct ones.
-    let settings = "pool_mode = session\ndefault_pool_size = 10\nignore_startup_parameters = extra_float_digits, options";
-    let Some(pooler) = Pooler::start("spares", settings).await else { return };
-    let Some(schema) = Schema::create().await else { return };
-    let refusal =
-        refusing(schema.address(), "einmal.probe", ("08P01", "unsupported startup parameter")).await;
-    let declared = schema.config().pooler(true);
-    for (config, address, reason) in [
-        (schema.config(), pooler.address.as_str(), "pooler"),
-        (schema.config(), refusal.address.as_str(), "could not be probed"),
-        (declared, schema.address(), "pooler"),
-    ] {
-        let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();
-        let rig = Rig::<P>::new(&schema, store, address, ONE_SLOT, Hook::WithoutSql).await;
-        rig.assert_every_connection_returns(reason).await;
-    }
-}
-
-async fn pool_gets_every_connection_back_until_its_probe_has_passed<P: Pool>() {
-    let Some(schema) = Schema::create().await else { return };
-    let (proxy, _release) = holding(schema.address(), b"'virtualxid'\0").await;
-    let config = schema.config().timeout(Duration::from_secs(3)).build().unwrap();
-    let store = PostgresStore::connect(config).await.unwrap();
-    let mut rig = Rig::<P>::new(&schema, store, &proxy.address, ONE_SLOT, Hook::WithoutSql).await;
-    rig.assert_every_connection_returns("could not be probed within 3s").await;
-
-    rig.inbox = Inbox::new(schema.store().await, rig.pool.clone()).await.unwrap();
-    assert!(rig.work(MODES[1], Lanes::None, 20).await >= 20);
 }
 
 async fn waiting_message_inherits_the_transaction<P: Pool>() {

@@ -9,20 +9,23 @@ use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, Record, Refusal, SettleAnswer, SettleRequest, Standing, Token,
     Transition, state,
 };
+use einmal::store::queue::EntryId;
 use einmal::{DedupStore, DedupStoreExt, Fingerprint, Timestamp, TransactionalStore, TxAnswer};
 use einmal_postgres::PostgresStore;
 use einmal_test_support::sequences;
 use sequences::{MAX_RESULT, START, Server as _, rules};
 
-struct Server {
+struct Server<S = PostgresStore> {
     store: PostgresStore,
+    /// The store whose transactions complete claims.
+    inbox: S,
     client: tokio_postgres::Client,
     set_clock: String,
     /// The highest fencing token of a deleted record.
     floor: AtomicU64,
 }
 
-impl sequences::Server for Server {
+impl<S: TransactionalStore> sequences::Server for Server<S> {
     type Store = PostgresStore;
 
     fn store(&self) -> &PostgresStore {
@@ -46,9 +49,15 @@ impl sequences::Server for Server {
         None
     }
 
+    /// Claims the key as that of a queue entry.
+    async fn claim_by_alternate_path(&self, request: ClaimRequest) -> ClaimAnswer {
+        let entry = EntryId::from_bytes([0; 16]);
+        self.store.__private_claim_entries(&[request], &[entry]).await.unwrap().remove(0).unwrap().0
+    }
+
     /// Completes the claim through an inbox transaction.
     async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
-        match self.store.commit(self.store.begin(claim).await.unwrap(), claim, result).await.unwrap() {
+        match self.inbox.commit(self.inbox.begin(claim).await.unwrap(), claim, result).await.unwrap() {
             TxAnswer::Settled(response) => response,
             TxAnswer::Conflict => panic!("unexpected conflict in a transaction that read nothing"),
         }
@@ -63,7 +72,8 @@ async fn server() -> Option<(crate::common::Schema, Server)> {
     schema.run(frozen).await;
     let store = PostgresStore::connect(schema.config().max_value(MAX_RESULT).build().unwrap()).await.unwrap();
     let set_clock = schema.sql("UPDATE @.ahead SET micros =");
-    let server = Server { store, client: schema.client().await, set_clock, floor: 0.into() };
+    let server =
+        Server { inbox: store.clone(), store, client: schema.client().await, set_clock, floor: 0.into() };
     server.set_clock(Timestamp::from_micros(START)).await;
     Some((schema, server))
 }
@@ -73,6 +83,16 @@ fn sql_functions_match_the_core_state_machine() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let Some((_schema, server)) = runtime.block_on(server()) else { return };
     sequences::check(&runtime, &server);
+
+    // An inbox on the user's pool has a function of its own.
+    #[cfg(feature = "sqlx-0_8")]
+    {
+        let _context = runtime.enter();
+        let pool = runtime.block_on(sqlx::PgPool::connect(_schema.address())).unwrap();
+        let Server { store, client, set_clock, floor, .. } = server;
+        let inbox = runtime.block_on(einmal_postgres::Inbox::new(store.clone(), pool)).unwrap();
+        sequences::check(&runtime, &Server { store, inbox, client, set_clock, floor });
+    }
 }
 
 /// A batch of only new keys, or only completions, is one statement. It must store the same records as single calls.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use einmal::__private::EntryClaims;
 use einmal::claim::{
     Claim, ClaimAnswer, ClaimRequest, Fence, ForceAnswer, ForgetAnswer, Record, SettleAnswer, SettleRequest,
     Token,
@@ -108,6 +109,15 @@ pub trait Hooks: Debug + Send + Sync + 'static {
         discard<'q>(queue: &'q QueueName, numbers: Vec<u64>) -> Result<u64>;
         erase_outcome<'key>(key: &'key DedupKey, generation: Fence) -> Result<bool>;
         take_in_order(worker: Token, take: Take) -> Result<TakenBatch>;
+        is_cancelled(id: EntryId) -> Result<bool>;
+    }
+
+    fn claim_entries(
+        &self,
+        _requests: Vec<ClaimRequest>,
+        _entries: Vec<EntryId>,
+    ) -> BoxFuture<'_, Option<EntryClaims>> {
+        Box::pin(async { None })
     }
 }
 
@@ -127,6 +137,14 @@ impl<H: Hooks> DedupStore for Hooked<H> {
 
     fn steps(&self) -> Option<&dyn StepStore> {
         self.0.steps()
+    }
+
+    async fn __private_claim_entries(
+        &self,
+        requests: &[ClaimRequest],
+        entries: &[EntryId],
+    ) -> Option<EntryClaims> {
+        self.claim_entries(requests.to_vec(), entries.to_vec()).await
     }
 
     async fn sync_starts(&self, claims: &[Claim]) -> Result<()> {
@@ -153,6 +171,7 @@ impl<H: Hooks> DedupStore for Hooked<H> {
 impl<H: Hooks> QueueStore for Hooked<H> {
     forward! {
         Self::deref:
+        is_cancelled(id: EntryId) -> Result<bool>;
         accept(requests: Vec<AcceptRequest>) -> Result<Vec<AcceptAnswer>>;
         hold(holder: Token, queues: Vec<(QueueName, Duration)>) -> Result<Vec<ShardAssignment>>;
         join_pool<'q>(worker: Token, queue: &'q QueueName, lease: Duration) -> Result<Counts>;

@@ -125,6 +125,11 @@ pub trait Server: Sized {
     /// Returns what the store retains of a deleted record.
     fn removed(&self, record: Record, now: Timestamp) -> Option<Record>;
 
+    /// Claims a key through the store's second code path for claims, if it has one.
+    async fn claim_by_alternate_path(&self, request: ClaimRequest) -> ClaimAnswer {
+        self.store().claim(request).await.unwrap()
+    }
+
     /// Completes a claim through the store's second code path for completions, if it has one.
     async fn complete_by_alternate_path(&self, claim: &Claim, result: Option<Bytes>) -> SettleAnswer {
         self.store().complete(claim, result).await.unwrap()
@@ -149,7 +154,11 @@ impl<S: Server> Comparison<'_, S> {
     async fn claim(&mut self, request: ClaimRequest) -> Result<(), TestCaseError> {
         let (change, expected) =
             state::claim(self.stored_record.as_ref(), &request, self.now, self.next_fence());
-        let response = self.server.store().claim(request).await.unwrap();
+        let response = if self.settles.len().is_multiple_of(2) {
+            self.server.store().claim(request).await.unwrap()
+        } else {
+            self.server.claim_by_alternate_path(request).await
+        };
         prop_assert_eq!(&response, &expected);
         if let ClaimAnswer::Acquired(claim) = response {
             self.claims.push(claim);

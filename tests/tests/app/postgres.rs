@@ -1,5 +1,6 @@
 //! The inbox that is made from a sqlx pool, and the default inbox mode.
 
+mod code_before_tx;
 mod own_schema;
 
 use einmal::{Context, DedupStore, Failure};

@@ -11,6 +11,7 @@ use tracing::Instrument;
 
 use super::attempt::{AbortGuard, Attempt, classify_failure, retry_error, run, wait_for_stop};
 use super::late_messages;
+use super::start::RECHECK_INTERVAL;
 use crate::cancellation::Stop;
 use crate::claim::{Failing, SettleAnswer, Transition};
 use crate::clock::timeout;
@@ -89,6 +90,10 @@ async fn run_with_recovery(
         Recovered::Unknown => true,
         Recovered::NotDone => false,
     };
+    if needs_recovery && let Some(entry) = &lease.held.queued {
+        // `recover` may itself have led to a cancellation.
+        *entry.uncancelled_at() = None;
+    }
     if is_cancelled(flow, lease).await.map_err(AttemptError::Stopped)? {
         // The reason "cancelled" promises that the job had no effect, so it is not used if that is unknown.
         return Err(permanent_failure(if is_unknown {
@@ -186,10 +191,18 @@ async fn call_recover(
     })
 }
 
-/// Returns whether the message is a job whose cancellation was requested.
+/// Returns whether the message is a job whose cancellation was requested. It trusts a recent response of the store,
+/// which may have come with the claim.
 pub(in crate::flow) async fn is_cancelled(flow: &Flow, lease: &Lease) -> Result<bool, Unsettled> {
     let Some(entry) = &lease.held.queued else { return Ok(false) };
-    flow.client.call(entry.is_cancelled(), flow.client.call_timeout()).await.map_err(Unsettled::Store)
+    let now = flow.clock.monotonic();
+    if entry.uncancelled_at().is_some_and(|at| now <= at + RECHECK_INTERVAL) {
+        return Ok(false);
+    }
+    let read = flow.client.call(entry.is_cancelled(), flow.client.call_timeout());
+    let is_cancelled = read.await.map_err(Unsettled::Store)?;
+    *entry.uncancelled_at() = (!is_cancelled).then_some(now);
+    Ok(is_cancelled)
 }
 
 /// Makes the start of these handlers survive a power loss, if recovery is on.

@@ -28,8 +28,9 @@ use crate::handler::{Context, Hold, Run, TxGate};
 use crate::store::tx_capacity::{TxCapacity, TxSlot};
 use crate::unwind::caught;
 
-/// How often a message that waits for a connection checks whether it should give up its claim.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a message that waits for a connection checks whether it should give up its claim. It is also how long a
+/// job counts as not cancelled after the store has said so.
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an isolated run waits for a connection. No other handler in the process can start meanwhile.
 const MAX_ISOLATED_WAIT: Duration = Duration::from_secs(5);
 /// How long the other handlers then run before it tries again.
@@ -60,6 +61,13 @@ impl From<Hold> for AttemptError {
             Hold::TimedOut(error) => Self::Stopped(Unsettled::Store(error)),
         }
     }
+}
+
+/// Returns whether another message's commit may begin the transaction of `lease`. Nothing must be left to wait for.
+pub(in crate::flow) fn may_begin_ahead(flow: &Flow, lease: &Lease) -> bool {
+    flow.tx.single_write.as_ref().is_some_and(|state| state.begins_ahead)
+        && lease.is_provisional()
+        && flow.control.as_ref().is_none_or(|control| control.rate_interval().is_none())
 }
 
 /// The start of one run. A batch uses the lease and context of its first message.
@@ -100,8 +108,11 @@ impl<'a> StartGate<'a> {
             Some(slot) => (handler.begins_immediately() || capacity().is_some()).then_some(slot),
             None => capacity().map(|capacity| self.request_slot(capacity)),
         };
+        if let (Some(slot), Starter::Worker(_)) = (&mut slot, self.starter) {
+            slot.mark_direct();
+        }
         if let Some(slot) = slot.as_mut().filter(|slot| !slot.is_granted()) {
-            if self.may_begin_ahead() {
+            if may_begin_ahead(self.flow, self.lease) {
                 slot.offer(Arc::clone(&self.lease.held) as _);
             }
             self.wait_for_slot(slot, false).await?;
@@ -118,13 +129,6 @@ impl<'a> StartGate<'a> {
         if let Starter::Worker(closing) = self.starter {
             timeout(&*self.flow.clock, RECHECK_INTERVAL, closing.requested()).await;
         }
-    }
-
-    /// Returns whether the commit that frees a slot may begin this run's transaction. Nothing must be left to wait for.
-    fn may_begin_ahead(&self) -> bool {
-        self.flow.tx.single_write.as_ref().is_some_and(|state| state.begins_ahead)
-            && self.lease.is_provisional()
-            && self.flow.control.as_ref().is_none_or(|control| control.rate_interval().is_none())
     }
 
     fn request_slot(&self, capacity: &TxCapacity) -> TxSlot {
@@ -187,7 +191,7 @@ impl<'a> StartGate<'a> {
         }
         // The job's next claim records the cancellation.
         if !has_started
-            && flow.clock.monotonic() > began + RECHECK_INTERVAL
+            && lease.is_queued()
             && matches!(Box::pin(recover::is_cancelled(flow, lease)).await, Ok(true))
         {
             return Err(Hold::Readmit);

@@ -4,7 +4,7 @@
 //! transaction's lock, and middleware could wait for its connection. That transaction belongs to the next message of the
 //! lane, or else to the one whose turn it is to get a connection.
 //!
-//! Invariant: On the store's own pool, ordering by key costs a busy single-write inbox no further round trip, except
+//! Invariant: Ordering by key costs a busy single-write inbox no further round trip, except
 //! where the store declines to begin the next transaction, as PostgreSQL's does once a second.
 //! Tested by `commit_begins_the_transaction_of_the_message_that_waits_for_its_connection`.
 
@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use crate::claim::{Claim, Ended, EndedBy, SettleAnswer, SettleRequest, Transition};
 use crate::error::{StoreError, StoreErrorKind};
 use crate::flow::disposition::Unsettled;
+use crate::flow::execution::start::may_begin_ahead;
 use crate::flow::reports::ended_tx;
 use crate::flow::{Flow, IsolationPermit, Lease};
 use crate::handler::{Commit, HeldClaim, TxGuards};
@@ -167,10 +168,11 @@ fn take_finished(first: &Lease, all_changes: &mut Vec<QueueChanges>) -> Vec<(Que
 }
 
 fn may_start_ahead(flow: &Flow, first: &Lease, next: &Lease, slot: Option<&TxSlot>) -> bool {
-    match flow.tx.single_write.as_ref().filter(|_| first.is_provisional()) {
+    if first.is_provisional() {
         // The lane would keep its connection from the handlers that are waiting for one.
-        Some(state) => state.begins_ahead && next.is_provisional() && !slot.is_some_and(TxSlot::has_waiters),
-        None => next.must_announce() && next.runs_concurrently(),
+        may_begin_ahead(flow, next) && !slot.is_some_and(TxSlot::has_waiters)
+    } else {
+        next.must_announce() && next.runs_concurrently()
     }
 }
 

@@ -113,7 +113,7 @@ impl<'a> AttemptTimer<'a> {
         }
         if let Some(slot) = self.slot() {
             let started_at = self.clock.monotonic().saturating_sub(elapsed);
-            slot.record_run(&claim.key, started_at, self.limit);
+            slot.record_run(claim, started_at, self.limit);
         }
 
         // 2. Get a connection from the pool, and begin.

@@ -2,14 +2,21 @@
 //! round trip.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use super::{AnyClaim, PoolSize, TxSlot};
+use super::{AnyClaim, TxCapacity, TxSlot};
+
+impl TxCapacity {
+    /// Allows successors on a user's pool, once it is known that its hooks need not run between two transactions.
+    pub fn allow_successors(&self) {
+        self.0.has_successors.store(true, Ordering::Relaxed);
+    }
+}
 
 impl TxSlot {
-    /// Lets the commit whose slot this waiter gets begin the transaction of `claim`. A user's pool does not allow that,
-    /// because its hooks must run between two transactions.
+    /// Lets the commit whose slot this waiter gets begin the transaction of `claim`.
     pub(crate) fn offer(&self, claim: AnyClaim) {
-        if matches!(self.capacity.0.size, PoolSize::Dedicated(_)) {
+        if self.is_direct && self.capacity.0.has_successors.load(Ordering::Relaxed) {
             let mut state = self.capacity.state();
             let waiter = state.waiter_index(self.ticket).and_then(|index| state.waiters.get_mut(index));
             waiter.into_iter().for_each(|waiter| waiter.claim = Some(Arc::clone(&claim)));
@@ -53,7 +60,7 @@ impl TxSlot {
 mod tests {
     use std::time::Duration;
 
-    use super::super::{MAX_PASSING, TxCapacity, TxShare};
+    use super::super::{MAX_PASSING, PoolSize, TxShare};
     use super::*;
 
     #[test]
@@ -61,7 +68,8 @@ mod tests {
         let capacity = TxCapacity::new(PoolSize::Dedicated(4), Duration::ZERO);
         let share = TxShare::default();
         let request = |partition: u64| {
-            let slot = capacity.request(&share, Some(partition));
+            let mut slot = capacity.request(&share, Some(partition));
+            slot.mark_direct();
             slot.offer(Arc::new(partition));
             slot
         };

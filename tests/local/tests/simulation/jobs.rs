@@ -1,6 +1,7 @@
 //! Checks that job workers share their queue: no worker idles while a job that it could run is due, and jobs that
 //! merely wait hold up no others.
 
+mod cancellations;
 mod slow_takes;
 
 use std::collections::BTreeMap;

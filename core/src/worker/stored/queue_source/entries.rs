@@ -100,6 +100,7 @@ impl QueueSource<'_> {
             retention: self.shared.flow.policy.rules().retention,
             taken: (now, age),
             initial_wait: Default::default(),
+            uncancelled_at: Mutex::default(),
         });
         let may_free_key = kind == EntryKind::Redriven
             && self.role == Role::Jobs

@@ -180,6 +180,18 @@ async fn commit_begins_the_transaction_of_the_message_that_waits_for_its_connect
 }
 
 #[tokio::test(start_paused = true)]
+async fn commit_begins_the_next_transaction_of_its_lane_only_without_a_rate_limit() {
+    let mut unlimited = Consumer::start(WorkerBuilder::strict_partition_order);
+    unlimited.consume_backlog(1).await;
+    assert!(unlimited.app.times_of("insert").len() < MESSAGES / 2);
+
+    let limit = RateLimit::per_second(5000);
+    let mut limited = Consumer::start(|builder| builder.strict_partition_order().rate_limit(limit));
+    limited.consume_backlog(1).await;
+    assert_eq!(limited.app.times_of("insert").len(), MESSAGES);
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_commit_does_not_hold_the_message_that_would_get_its_connection() {
     let mut consumer = Consumer::on_pool(|client| client.with_own_pool(2), |builder| builder);
     ["stuck", "a", "b", "c", "d"].into_iter().for_each(|id| consumer.send(0, id));
