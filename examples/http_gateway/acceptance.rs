@@ -36,6 +36,9 @@ fn ids(sensor: &str, series: &str, numbers: Range<usize>) -> Vec<String> {
 #[derive(Default)]
 struct Endpoint {
     is_down: bool,
+    /// The only token that it accepts, and the number of requests that had another.
+    token: String,
+    unauthorized: usize,
     /// The reading's ID and the idempotency key of every request.
     requests: Vec<(String, String)>,
     /// The IDs of the stored readings, which the endpoint deduplicates by idempotency key.
@@ -70,6 +73,10 @@ async fn receive(
     headers: HeaderMap,
     Json(reading): Json<Value>,
 ) -> StatusCode {
+    if headers["authorization"] != format!("Bearer {}", endpoint.lock().unwrap().token) {
+        endpoint.lock().unwrap().unauthorized += 1;
+        return StatusCode::UNAUTHORIZED;
+    }
     let key = headers["idempotency-key"].to_str().unwrap();
     let status = endpoint.lock().unwrap().receive(reading["id"].as_str().unwrap(), key);
     let Some(status) = status else { return std::future::pending().await };
@@ -98,7 +105,14 @@ impl Site {
         let routes = Router::new().route("/", routing::post(receive)).with_state(Arc::clone(&endpoint));
         let address = serve(routes).await;
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
-        Some(Self { broker, endpoint, address, disk: tempfile::tempdir().unwrap(), client })
+        let site = Self { broker, endpoint, address, disk: tempfile::tempdir().unwrap(), client };
+        site.endpoint().token = "first-token".to_owned();
+        site.store_token("first-token");
+        Some(site)
+    }
+
+    fn store_token(&self, token: &str) {
+        std::fs::write(self.disk.path().join("token"), format!("{token}\n")).unwrap();
     }
 
     fn endpoint(&self) -> MutexGuard<'_, Endpoint> {
@@ -107,7 +121,7 @@ impl Site {
 
     fn boot(&self) -> Gateway {
         let mut command = program(env!("CARGO_BIN_EXE_example-http-gateway"));
-        command.current_dir(self.disk.path()).env("DEVICE_NAME", "north").env("NO_PROXY", "127.0.0.1");
+        command.current_dir(self.disk.path()).env("DEVICE_NAME", "north").env("UPLINK_TOKEN_FILE", "token");
         command.env("MQTT_URL", self.broker.address()).env("LISTEN", "127.0.0.1:0");
         let mut process = Worker::spawn(command.env("UPLINK_URL", format!("http://{}/", self.address)));
         process.until("the server", |process| process.has_logged(LISTENING));
@@ -243,6 +257,19 @@ async fn outage_and_kill_lose_nothing_and_only_bad_readings_are_dead_lettered() 
     sent.extend(site.publish("mqtt", 2 * published..2 * published + 1));
     site.wait_for(&mut gateway, &sent);
     assert_eq!(site.finish(gateway, sent).await, 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn readings_wait_for_a_renewed_token() {
+    let Some(site) = Site::start().await else { return };
+    let mut gateway = site.boot();
+    site.endpoint().token = "second-token".to_owned();
+    let sent = site.publish("expired", 0..5);
+    gateway.process.until("six refusals", |_| site.endpoint().unauthorized >= 6);
+    site.store_token("second-token");
+    site.wait_for(&mut gateway, &sent);
+    assert!(!gateway.process.has_logged("-token"));
+    assert_eq!(site.finish(gateway, sent).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

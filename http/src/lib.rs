@@ -152,7 +152,8 @@
 //! fetcher for their public keys.
 //!
 //! `webhook::WebhookDestination` (feature `webhook-destination`) is the sending side: a [relay](einmal::relay) uses
-//! it to deliver messages as signed webhooks.
+//! it to deliver messages as signed webhooks. `HttpDestination` (feature `http-destination`) posts them with an
+//! `Idempotency-Key` instead.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -162,6 +163,8 @@ mod body;
 #[cfg(feature = "client")]
 pub mod client;
 mod config;
+#[cfg(feature = "http-destination")]
+mod destination;
 mod failures;
 mod fingerprint;
 mod future;
@@ -173,6 +176,12 @@ pub mod names;
 mod nesting;
 mod operation;
 mod options;
+#[cfg(feature = "http-destination")]
+#[cfg_attr(
+    not(feature = "webhook-destination"),
+    allow(dead_code, unreachable_pub, reason = "only webhooks export and configure the address guard")
+)]
+mod outbound;
 mod outbox;
 mod problem;
 mod recording;
@@ -180,7 +189,7 @@ mod rejection;
 mod replay;
 mod request;
 mod response_policy;
-#[cfg(any(feature = "client", feature = "webhook-destination"))]
+#[cfg(any(feature = "client", feature = "http-destination"))]
 mod retry_after;
 mod route;
 mod service;
@@ -194,6 +203,8 @@ mod writes;
 pub use accept::{Accept, Accepting, Cancelled, Operations, Progress, Respond};
 pub use body::Body;
 pub use config::IdempotencyLayerBuilder;
+#[cfg(feature = "http-destination")]
+pub use destination::{HttpDestination, HttpDestinationBuilder};
 pub use fingerprint::Fingerprints;
 pub use future::ResponseFuture;
 pub use inbox::Inbox;

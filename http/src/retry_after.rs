@@ -1,4 +1,4 @@
-//! Reads the `Retry-After` header of a response, for the client middleware and the webhook destination.
+//! Reads the `Retry-After` header of a response, for the client middleware and the destinations.
 
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 //!
 //! - The inputs share a scope, so a reading that arrives on both has one ID at the endpoint. Order holds for each
 //!   sensor among the readings that the same input stored first.
-//! - The `Destination` is our own, because a webhook destination retries a 400 for three days, which blocks the sensor.
-//!   Here, a refused reading is dead-lettered, and an outage dead-letters nothing.
+//! - A reading that gets 400, 413 or 422 is dead-lettered, and an outage dead-letters nothing. The endpoint must
+//!   deduplicate by `Idempotency-Key`, and remember each key for longer than any outage, and than your oldest backup.
 //! - A 500 counts as an outage, so **a reading that always gets 500 blocks its sensor** until an operator runs
 //!   `einmal queue dead-letter uplink ID`. The ID is the request's idempotency key.
 //! - A reading that its sensor repeats after the retention is sent again, with the same idempotency key.
@@ -14,15 +14,15 @@
 //!   `docs/operations/embedded-stores.md` says). Each POST then waits up to a second.
 //!
 //! Set `MQTT_URL`, `UPLINK_URL`, a unique and permanent `DEVICE_NAME`, and `LISTEN` to an address on a trusted network,
-//! because the route has no authentication.
+//! because the route has no authentication. `UPLINK_TOKEN_FILE` may name a file with a bearer token.
+//!
+//! For a local source such as a serial port, copy the shorter listing in `docs/guides/edge.md#without-mqtt`.
 //!
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! async-trait = "0.1"
 //! axum = "0.8"
-//! einmal-app = { path = "../einmal/app", features = ["http", "mqtt"] }
-//! reqwest = "0.13"
+//! einmal-app = { path = "../einmal/app", features = ["http", "http-destination", "mqtt"] }
 //! serde = { version = "1", features = ["derive"] }
 //! serde_json = "1"
 //! tokio = { version = "1", features = ["macros", "rt"] }
@@ -34,9 +34,9 @@ use anyhow::{Context, Result};
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
 use einmal_app::jobs::JobError;
-use einmal_app::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
+use einmal_app::relay::DeliveryPolicy;
 use einmal_app::{Bytes, Consumer, Fingerprint, FingerprintPolicy, Job, Jobs, Json, Message, Mqtt, Policy};
-use einmal_app::{Scope, Sender, Service, SledConfig, SledStore, handler};
+use einmal_app::{HttpDestination, Scope, Sender, Service, SledConfig, SledStore, handler};
 
 const MAX_READING_BYTES: usize = 16 << 10;
 
@@ -67,36 +67,15 @@ async fn accept(State(jobs): State<Jobs>, body: Bytes) -> StatusCode {
     }
 }
 
-struct Uplink {
-    client: reqwest::Client,
-    url: reqwest::Url,
-}
-
-#[async_trait::async_trait]
-impl Destination for Uplink {
-    fn policy(&self) -> DeliveryPolicy {
-        // The default of 1,024 concurrent requests would flood an endpoint that has just recovered.
-        DeliveryPolicy { at_once: 16, ..DeliveryPolicy::default() }
+fn uplink() -> Result<HttpDestination> {
+    // Nobody redrives on this device, so a refused reading must not hold the later ones of its sensor. Its dead letter
+    // takes space until you run `einmal archive` and `einmal delete`.
+    let policy = DeliveryPolicy { at_once: 16, dead_letter_holds_key: false, ..DeliveryPolicy::default() };
+    let mut uplink = HttpDestination::post(variable("UPLINK_URL")?).policy(policy);
+    if let Some(path) = std::env::var_os("UPLINK_TOKEN_FILE") {
+        uplink = uplink.bearer_file(path);
     }
-
-    async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
-        // After a crash or a timeout, a reading is sent again. The endpoint must deduplicate by this key, and remember
-        // it for longer than any outage.
-        let request = self.client.post(self.url.clone()).header("idempotency-key", message.id().to_string());
-        let request = request.header("content-type", "application/json");
-        let response = request.body(message.payload().cloned().unwrap_or_default()).send().await;
-        let response =
-            response.map_err(|error| Undelivered::down(anyhow::Error::new(error.without_url())))?;
-        // `check_status` is for handlers. A destination returns `Undelivered`.
-        match response.status().as_u16() {
-            200..=299 => Ok(()),
-            // The reading is at fault, so it is dead-lettered, and its sensor continues. These dead letters take space
-            // until you run `einmal archive` and `einmal delete`.
-            status @ (400 | 413 | 422) => Err(Undelivered::rejected(format!("status {status}"))),
-            // Even a 401 or 404 is no fault of the reading. `failed` would dead-letter it after five attempts.
-            status => Err(Undelivered::down(format!("status {status}"))),
-        }
-    }
+    Ok(uplink.header("content-type", "application/json").build()?)
 }
 
 fn variable(name: &str) -> Result<String> {
@@ -131,14 +110,10 @@ async fn main() -> Result<()> {
     let routes = axum::Router::new().route("/readings", axum::routing::post(accept));
     let routes = routes.layer(DefaultBodyLimit::max(MAX_READING_BYTES)).with_state(jobs.clone());
 
-    // A followed redirect can turn the POST into a GET, whose 200 would lose the reading.
-    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build()?;
-    let url = variable("UPLINK_URL")?.parse().context("UPLINK_URL is invalid")?;
-
     Service::builder(store)
         .consume(mqtt.policy(policy), handler(forward))
         .consume(Consumer::jobs(&jobs).policy(policy), handler(forward))
-        .destination("uplink", Uplink { client, url })
+        .destination("uplink", uplink()?)
         .serve(variable("LISTEN")?, routes)
         .run()
         .await

@@ -4,31 +4,26 @@ mod builder;
 mod endpoint;
 #[cfg(feature = "webhook-fetch")]
 mod fetcher;
-mod guard;
 mod limiter;
-mod proxy;
-mod request;
-mod transport;
+mod signature;
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use einmal::__private::{CertificateAdvice, format_utc};
+use einmal::__private::format_utc;
 use einmal::ErrorChain;
 use einmal::relay::{DeliveryPolicy, Destination, Outgoing, Undelivered};
 use einmal::{Backoff, Clock};
-use http::StatusCode;
 
 pub use self::builder::WebhookDestinationBuilder;
 pub use self::endpoint::{Endpoint, Endpoints, EndpointsError};
 #[cfg(feature = "webhook-fetch")]
 pub use self::fetcher::HttpsFetcher;
-pub use self::guard::{AddressGuard, RefusedUrl};
 use self::limiter::{EndpointPermit, Gone, Limiters};
-use self::transport::{SendError, Transport};
-use super::providers::DAY;
+pub use crate::outbound::guard::{AddressGuard, RefusedUrl};
+use crate::outbound::{Client, PostError, Refusal, with_deadline};
 
 /// The maximum length of an endpoint name in bytes. Names are limited because they are kept in memory.
 const MAX_NAME: usize = 255;
@@ -70,8 +65,7 @@ const GONE_PROBE_INTERVAL: Duration = Duration::from_secs(15 * 60);
 /// message's own `authorization` header.
 pub struct WebhookDestination {
     to: Target,
-    transport: Transport,
-    certificate_advice: CertificateAdvice,
+    client: Client,
     policy: DeliveryPolicy,
     clock: Arc<dyn Clock>,
 }
@@ -272,69 +266,28 @@ impl WebhookDestination {
         message: &Outgoing,
         deadline: Duration,
     ) -> Result<(), DeliveryFailure> {
-        let url = &endpoint.url;
         let failure = |kind, reason| DeliveryFailure { kind, reason, retry_after: None };
-        let request = request::signed_request(endpoint, message, self.clock.wall())
+        let request = signature::signed_request(endpoint, message, self.clock.wall())
             .map_err(|reason| failure(FailureKind::InvalidMessage, reason))?;
-        let response = match self.with_deadline(deadline, self.transport.send(url, request)).await {
-            Some(Ok(response)) => response,
-            Some(Err(SendError::Refused(reason))) => {
-                return Err(failure(FailureKind::Refused, format!("refusing to call {url}: {reason}")));
-            }
-            Some(Err(SendError::Unreachable(reason))) => {
-                self.certificate_advice.log(url, &reason);
-                return Err(failure(FailureKind::Unavailable, format!("cannot reach {url}: {reason}")));
-            }
-            None => return Err(failure(FailureKind::Unavailable, format!("{url} did not respond in time"))),
+        let Refusal { status, is_throttled, retry_after, reason } =
+            match self.client.post(&endpoint.url, request, deadline, "secret").await {
+                Ok(()) => return Ok(()),
+                Err(PostError::Guarded(reason)) => return Err(failure(FailureKind::Refused, reason)),
+                Err(PostError::NoResponse(reason)) => return Err(failure(FailureKind::Unavailable, reason)),
+                Err(PostError::Refused(refusal)) => refusal,
+            };
+        let kind = match status.as_u16() {
+            _ if is_throttled => FailureKind::Unavailable,
+            410 => FailureKind::Gone,
+            429 | 502..=504 => FailureKind::Unavailable,
+            300..=399 | 401 | 403..=405 => FailureKind::Misconfigured,
+            _ => FailureKind::Refused,
         };
-        let status = response.status;
-        let requested = crate::retry_after::read(&response.headers, &*self.clock);
-        let (kind, advice) = match status {
-            _ if status.is_success() => return Ok(()),
-            _ if requested.is_some() && crate::retry_after::may_throttle(status) => {
-                (FailureKind::Unavailable, "")
-            }
-            StatusCode::GONE => (FailureKind::Gone, ""),
-            StatusCode::TOO_MANY_REQUESTS
-            | StatusCode::BAD_GATEWAY
-            | StatusCode::SERVICE_UNAVAILABLE
-            | StatusCode::GATEWAY_TIMEOUT => (FailureKind::Unavailable, ""),
-            _ if status.is_redirection() => (
-                FailureKind::Misconfigured,
-                "; redirects are not followed, so set the URL of the redirect target",
-            ),
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                (FailureKind::Misconfigured, "; check the secret")
-            }
-            StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
-                (FailureKind::Misconfigured, "; check the URL")
-            }
-            _ => (FailureKind::Refused, ""),
-        };
-        let retry_after =
-            requested.filter(|wait| kind != FailureKind::Gone && !wait.is_zero()).map(|wait| wait.min(DAY));
-        Err(DeliveryFailure {
-            kind,
-            reason: format!("{url} responded with {}{advice}", status.as_u16()),
-            retry_after,
-        })
+        Err(DeliveryFailure { kind, reason, retry_after: retry_after.filter(|_| kind != FailureKind::Gone) })
     }
 
     async fn with_deadline<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
         with_deadline(&*self.clock, deadline, future).await
-    }
-}
-
-/// Returns the output of `future`, or `None` if it has not completed by the monotonic time `deadline`.
-async fn with_deadline<T>(
-    clock: &dyn Clock,
-    deadline: Duration,
-    future: impl Future<Output = T>,
-) -> Option<T> {
-    tokio::select! {
-        biased;
-        output = future => Some(output),
-        () = async { clock.sleep(deadline.saturating_sub(clock.monotonic())).await } => None,
     }
 }
 
@@ -361,9 +314,7 @@ impl Destination for WebhookDestination {
     }
 
     async fn deliver(&self, message: &Outgoing) -> Result<(), Undelivered> {
-        // Time out slightly before the relay does, because the relay's own timeout would pause the whole destination.
-        let limit = self.policy.time_limit;
-        let deadline = self.clock.monotonic() + limit - (limit / 5).min(Duration::from_secs(1));
+        let deadline = self.client.deadline();
         match &self.to {
             Target::One { endpoint, gone_at } => {
                 self.deliver_to_single((endpoint, gone_at), message, deadline).await

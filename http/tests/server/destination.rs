@@ -2,6 +2,7 @@
 
 mod customers;
 mod guard;
+mod idempotent;
 mod proxy;
 
 use std::net::SocketAddr;
@@ -138,7 +139,10 @@ async fn entries(messages: impl IntoIterator<Item = Message>) -> Vec<Entry> {
 }
 
 /// Delivers one message. The mock's URL and body contain the word "private", which must not appear in any error.
-async fn deliver(destination: &WebhookDestination, message: Message) -> Result<(), Undelivered> {
+async fn deliver(
+    destination: &(impl Destination + std::fmt::Debug),
+    message: Message,
+) -> Result<(), Undelivered> {
     let entry = entries([message]).await.remove(0);
     let result = destination.deliver(&Outgoing::decode(entry.id, &entry.body).unwrap()).await;
     let shown = format!("{result:?} {destination:?}").replace("(private)", "").replace("__private_", "");
@@ -146,7 +150,10 @@ async fn deliver(destination: &WebhookDestination, message: Message) -> Result<(
     result
 }
 
-async fn error_class(destination: &WebhookDestination, message: Message) -> Option<ErrorClass> {
+async fn error_class(
+    destination: &(impl Destination + std::fmt::Debug),
+    message: Message,
+) -> Option<ErrorClass> {
     deliver(destination, message).await.err().map(|undelivered| undelivered.blame())
 }
 

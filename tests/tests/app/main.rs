@@ -31,6 +31,7 @@ mod routing_keys;
 mod send_futures;
 mod sent_jobs;
 mod settings;
+mod station;
 mod wide_numbers;
 mod without_ids;
 

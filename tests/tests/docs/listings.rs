@@ -17,6 +17,7 @@ fn guides_show_the_tested_code() {
     let handler = &example[example.find("#[derive").unwrap()..example.find("\n#[tokio::main]").unwrap()];
     for (guide, listing) in [
         ("batches", code("tests/tests/app/key_fairness/sorted_locks.rs")),
+        ("edge", code("tests/tests/app/station/listing.rs")),
         ("errors", code("tests/tests/docs/listings/http_call.rs")),
         ("jobs", code("tests/tests/app/job_patterns/parts.rs")),
         ("jobs", code("tests/tests/app/job_patterns/chain.rs")),

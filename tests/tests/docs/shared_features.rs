@@ -50,8 +50,8 @@ const ROWS: [(&str, &str); 4] = [
          sqlx/postgres sqlx/runtime-tokio sqlx/sqlx-postgres tokio/fs tokio/parking_lot tracing/log",
     ),
     (
-        "postgres-tls redis-tls amqp-tls mqtt-tls webhook-destination webhook-fetch kafka-tls schema-registry nats \
-         sqs",
+        "postgres-tls redis-tls amqp-tls mqtt-tls http-destination webhook-destination webhook-fetch kafka-tls \
+         schema-registry nats sqs",
         "hyper-util/http2 hyper/http2 lapin/rustls--ring lapin/rustls-native-certs rdkafka/ssl reqwest/json \
          reqwest/native-tls rustls/ring rustls/std rustls/tls12 tokio/process tokio/test-util",
     ),

@@ -3,14 +3,13 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use einmal::__private::CertificateAdvice;
 use einmal::relay::DeliveryPolicy;
 use einmal::{Clock, InvalidSetting, SystemClock, Tls};
 
 use super::limiter::Limiters;
-use super::proxy::Proxy;
-use super::transport::{self, Transport};
 use super::{AddressGuard, Endpoint, Endpoints, Target, WebhookDestination};
+use crate::outbound::proxy::Proxy;
+use crate::outbound::{Client, Route};
 
 /// The default maximum of concurrent requests to one customer endpoint. It equals that for a single URL.
 const PER_ENDPOINT: usize = WebhookDestination::POLICY.at_once;
@@ -152,11 +151,9 @@ impl WebhookDestinationBuilder {
                 (Target::Many { endpoints, limiters, per_endpoint }, guard.unwrap_or_default(), false)
             }
         };
-        tls.check(is_plain_http.then_some("the URL begins with `http://`"))?;
-        let certificate_advice = CertificateAdvice::new(&tls);
-        let tls = (!is_plain_http).then(|| transport::connector(&tls)).transpose()?;
-        let transport = Transport::new(guard, tls, policy.at_once, Arc::clone(&clock)).with_proxy(proxy);
-        Ok(WebhookDestination { to, transport, certificate_advice, policy, clock })
+        let client =
+            Client::new(Route { guard, proxy, tls: &tls, is_plain_http }, &policy, Arc::clone(&clock))?;
+        Ok(WebhookDestination { to, client, policy, clock })
     }
 }
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use einmal::{InvalidSetting, SystemClock, Tls};
 
 use super::AddressGuard;
-use super::endpoint::Url;
-use super::transport::{self, SendError, Transport};
+use crate::outbound::transport::{self, SendError, Transport};
+use crate::outbound::url::Url;
 use crate::webhook::{Fetch, FetchError};
 
 /// A [`Fetch`] implementation for HTTPS that uses rustls with ring. It does not follow redirects or use a proxy.

@@ -18,8 +18,8 @@ use einmal::relay::{DeliveryPolicy, Undelivered};
 use einmal::{Backoff, Clock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::endpoint::Url;
 use super::with_deadline;
+use crate::outbound::url::Url;
 
 /// Controls the size of the limiter map. When the map holds twice this many entries, idle limiters are evicted until
 /// half this many remain. An evicted endpoint is at worst called a little early.

@@ -6,20 +6,20 @@ use einmal::InvalidSetting;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use super::endpoint::Url;
+use super::url::Url;
 
 /// The maximum size of the proxy's response.
 const MAX_RESPONSE: u64 = 16 * 1024;
 
-pub(super) struct Proxy {
-    pub(super) url: Url,
+pub(crate) struct Proxy {
+    pub(crate) url: Url,
     /// Whether the proxy resolves the endpoint's host. With a guard it must not, because it could get another address
     /// than the one that was checked.
-    pub(super) resolves_hosts: bool,
+    pub(crate) resolves_hosts: bool,
 }
 
 impl Proxy {
-    pub(super) fn new(url: &str, resolves_hosts: bool) -> Result<Self, InvalidSetting> {
+    pub(crate) fn new(url: &str, resolves_hosts: bool) -> Result<Self, InvalidSetting> {
         let url = einmal::connect::unquoted(url);
         let scheme = if url.contains("://") { "" } else { "http://" };
         let url = format!("{scheme}{url}");
@@ -32,7 +32,7 @@ impl Proxy {
     }
 
     /// Asks the proxy at the other end of `stream` for a tunnel to `target`, which is a host and a port.
-    pub(super) async fn open_tunnel(&self, stream: &mut TcpStream, target: &str) -> io::Result<()> {
+    pub(crate) async fn open_tunnel(&self, stream: &mut TcpStream, target: &str) -> io::Result<()> {
         let login = self.url.authorization.as_ref().and_then(|value| value.to_str().ok());
         let login = login.map(|value| format!("Proxy-Authorization: {value}\r\n")).unwrap_or_default();
         stream

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use url::Host;
 
-use super::endpoint::Url;
+use super::url::Url;
 use super::with_deadline;
 
 /// The timeout for DNS resolution in [`AddressGuard::check`].
@@ -74,7 +74,7 @@ pub struct AddressGuard {
 
 impl AddressGuard {
     /// Returns a guard that allows every address.
-    pub(super) fn allow_all() -> Self {
+    pub(crate) fn allow_all() -> Self {
         let all = vec![IpNet::V4(ipnet::Ipv4Net::default()), IpNet::V6(ipnet::Ipv6Net::default())];
         Self { allowed: all, ..Self::default() }
     }
@@ -129,7 +129,7 @@ impl AddressGuard {
     }
 
     /// Checks the scheme, and the host if it is an IP address.
-    pub(super) fn check_without_dns(&self, url: &Url) -> Result<(), RefusedUrl> {
+    pub(crate) fn check_without_dns(&self, url: &Url) -> Result<(), RefusedUrl> {
         match url.host {
             _ if self.https_only == Some(true) && !url.is_https => Err(RefusedUrl::NotHttps),
             Host::Ipv4(address) => self.check_address(url, address.into()),
@@ -140,7 +140,7 @@ impl AddressGuard {
     }
 
     /// Resolves the host and checks every address. On success there is at least one address.
-    pub(super) async fn addresses(&self, url: &Url) -> Result<Vec<IpAddr>, RefusedUrl> {
+    pub(crate) async fn addresses(&self, url: &Url) -> Result<Vec<IpAddr>, RefusedUrl> {
         self.check_without_dns(url)?;
         let found = match (&url.host, &self.resolver) {
             (Host::Ipv4(address), _) => return Ok(vec![(*address).into()]),

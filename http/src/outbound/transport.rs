@@ -26,9 +26,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use url::Host;
 
-use super::endpoint::Url;
+use super::guard::{AddressGuard, RefusedUrl};
 use super::proxy::Proxy;
-use super::{AddressGuard, RefusedUrl, with_deadline};
+use super::url::Url;
+use super::with_deadline;
 
 /// The size and time limits for draining a response body. The body is read only so that the connection can be reused.
 const MAX_BODY: usize = 16 * 1024;
@@ -41,7 +42,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reason why a request got no response.
-pub(super) enum SendError {
+pub(crate) enum SendError {
     Refused(RefusedUrl),
     Unreachable(String),
 }
@@ -52,7 +53,7 @@ impl SendError {
     }
 }
 
-pub(super) struct Transport {
+pub(crate) struct Transport {
     guard: AddressGuard,
     proxy: Option<Proxy>,
     tls: Option<TlsConnector>,
@@ -69,7 +70,7 @@ struct Idle {
 }
 
 impl Transport {
-    pub(super) fn new(
+    pub(crate) fn new(
         guard: AddressGuard,
         tls: Option<TlsConnector>,
         max_idle: usize,
@@ -78,11 +79,11 @@ impl Transport {
         Self { guard, proxy: None, tls, clock, idle: Mutex::default(), max_idle }
     }
 
-    pub(super) fn with_proxy(self, proxy: Option<Proxy>) -> Self {
+    pub(crate) fn with_proxy(self, proxy: Option<Proxy>) -> Self {
         Self { proxy, ..self }
     }
 
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         url: &Url,
         request: Request<Full<Bytes>>,
@@ -114,7 +115,7 @@ impl Transport {
 
     /// Sends a GET on a dedicated connection, and returns the body of a 200 response.
     #[cfg(feature = "webhook-fetch")]
-    pub(super) async fn get(&self, url: &Url, max_len: usize) -> Result<Bytes, SendError> {
+    pub(crate) async fn get(&self, url: &Url, max_len: usize) -> Result<Bytes, SendError> {
         let request = Request::get(&url.path).header(http::header::HOST, &url.host_header);
         let request = request.header(http::header::USER_AGENT, "einmal").body(Full::default());
         let request = request.map_err(SendError::from_error)?;
@@ -288,7 +289,7 @@ async fn drive_while<T>(
 }
 
 /// Builds the TLS connector from the trusted roots and the client certificate in `tls`.
-pub(super) fn connector(tls: &Tls) -> Result<TlsConnector, InvalidSetting> {
+pub(crate) fn connector(tls: &Tls) -> Result<TlsConnector, InvalidSetting> {
     let mut client = client_config(tls, UnusableRoot::Refuse)?;
     client.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(client).into())
