@@ -142,8 +142,20 @@ async fn check_store(global: &GlobalArgs, args: &DoctorArgs, stranded: &mut Opti
         }
         Err(error) => findings.push(Finding::unchecked("stored_messages", format!("{error:#}"), "")),
     }
-    findings.extend(scopes.unwrap_or_else(|error| vec![scope::unchecked(error)]));
+    match scopes {
+        Ok(found) => findings.extend(found),
+        Err(error) if is_corrupt(&error) => {
+            findings.retain(|finding| finding.check != "contents");
+            let fix = "follow that advice, because a worker can't open this store";
+            findings.push(Finding::failed("contents", error.to_string(), fix));
+        }
+        Err(error) => findings.push(scope::unchecked(error)),
+    }
     Ok((name, findings))
+}
+
+fn is_corrupt(error: &anyhow::Error) -> bool {
+    error.downcast_ref().map(einmal::StoreError::kind) == Some(einmal::StoreErrorKind::Corrupt)
 }
 
 async fn check_projection(operator: &Operator) -> Finding {

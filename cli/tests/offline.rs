@@ -285,9 +285,8 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
     std::fs::write(&file, &export[..export.len() - 1]).unwrap();
     let half_imported = folder.path().join("half");
     let arguments = ["import", half_imported.to_str().unwrap(), "--from", file.to_str().unwrap()];
-    assert!(
-        expect_exit(2, &arguments).contains("the export ends too early; use another export, and first empty")
-    );
+    assert!(expect_exit(2, &arguments).contains("the export ends too early; use another export"));
+    std::fs::write(half_imported.join("db"), "left by a killed import").unwrap();
     assert!(expect_exit(2, &arguments).contains("was not finished there"));
     assert!(expect_exit(2, &["stats", half_imported.to_str().unwrap()]).contains("there is no store"));
 
@@ -299,9 +298,55 @@ async fn damaged_or_locked_store_is_reported_and_left_unchanged() {
         .map(str::to_owned);
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     assert!(expect_exit(2, &arguments).contains("incomplete and was refused"));
-    std::fs::remove_dir_all(folder.path().join("new")).unwrap();
     let accepted = [&arguments[..], &["--accept-incomplete"]].concat();
     assert!(expect_exit(1, &accepted).contains("imported 2 records"));
+}
+
+/// A copy of a running store can have a newer journal than its other files.
+#[cfg(unix)]
+async fn repair_live_copy<E: Engine>(engine: &str) {
+    let folder = tempfile::tempdir().unwrap();
+    let [live, copy, export, repaired] =
+        ["live", "copy", "export", "repaired"].map(|name| folder.path().join(name));
+    let open = async |path: &Path| EmbeddedStore::<E>::open(EmbeddedConfig::new(path).unwrap()).await;
+    let complete = async |id| {
+        let store = open(&live).await.unwrap();
+        let ClaimAnswer::Acquired(claim) = store.claim(request(id)).await.unwrap() else { panic!() };
+        store.complete(&claim, None).await.unwrap();
+        store.close().await.unwrap();
+    };
+    complete("copied").await;
+    assert!(Command::new("cp").arg("-R").args([&live, &copy]).status().unwrap().success());
+    complete("lost").await;
+    std::fs::copy(live.join("einmal.started"), copy.join("einmal.started")).unwrap();
+
+    let [store, file, new] = [&copy, &export, &repaired].map(|path| path.to_str().unwrap());
+    let report = expect_exit(1, &["doctor", "--store", store]);
+    assert!(report.contains("writes have been lost") && !report.contains("einmal-doctor-"), "{report}");
+    let error = open(&copy).await.unwrap_err().to_string();
+    assert!(
+        error.contains("while the store was running") && error.contains("--accept-incomplete"),
+        "{error}"
+    );
+
+    expect_exit(1, &["export", store, "--to", file]);
+    let import = ["import", new, "--from", file, "--engine", engine];
+    assert!(expect_exit(2, &import).contains("with `--accept-incomplete`"));
+    let left = std::fs::read_dir(&repaired).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(Vec::from_iter(left), ["einmal.unfinished"]);
+    open(&repaired).await.unwrap_err();
+    expect_exit(1, &[&import[..], &["--accept-incomplete"]].concat());
+    assert!(
+        einmal::DedupStore::get(&open(&repaired).await.unwrap(), &key("copied")).await.unwrap().is_some()
+    );
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn live_copy_fails_the_doctor_and_is_repaired_as_its_error_says() {
+    repair_live_copy::<einmal::store::sled::Sled>("sled").await;
+    #[cfg(feature = "fjall")]
+    repair_live_copy::<einmal::store::fjall::Fjall>("fjall").await;
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use einmal::__private::StoreUsers;
+use einmal::__private::environment::is_in_kubernetes;
 use einmal::relay::Relay;
 use einmal::{DedupStore, InvalidSetting};
 use futures_util::future::BoxFuture;
@@ -107,11 +108,6 @@ impl Deadline {
     fn time_for_late_step(self, percent: u32) -> Duration {
         (self.timeout * percent / 100).saturating_sub(self.delay / 5)
     }
-}
-
-/// The kubelet sets this variable in every container.
-pub(super) fn is_in_kubernetes() -> bool {
-    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some_and(|host| !host.is_empty())
 }
 
 /// Makes the routes on the application's server refuse new requests, and waits up to the given time for running ones.

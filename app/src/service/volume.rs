@@ -3,19 +3,18 @@
 //! Invariant: A pod does not start on a store that its next deploy would lose, unless that is confirmed.
 //! Tested by `pod_without_a_volume_is_refused_until_that_is_confirmed`.
 
-use std::path::Path;
 use std::sync::Arc;
 
+use einmal::__private::environment::is_in_kubernetes;
 use einmal::__private::{check_volume, volatile_directory};
 use einmal::{DedupStore, SystemClock};
 
 use super::failure::without_repeats;
-use super::runner::is_in_kubernetes;
 use super::wiring::{STORE, Wiring};
 
 /// Only on Kubernetes is such a disk certainly lost. Elsewhere, a container can be restarted for years.
 pub(super) fn add_check(wiring: &mut Wiring) {
-    if !is_in_kubernetes() || volatile_directory(&wiring.local).is_none_or(is_disposable) {
+    if !is_in_kubernetes() || volatile_directory(&wiring.local).is_none() || is_in_development() {
         return;
     }
     let clock = wiring.clock.clone().unwrap_or_else(|| Arc::new(SystemClock));
@@ -23,11 +22,10 @@ pub(super) fn add_check(wiring: &mut Wiring) {
     wiring.checks.push((STORE.to_owned(), Box::pin(async move { check.await.map_err(without_repeats) })));
 }
 
-/// Tests and tutorials also run in pods, such as those of a CI runner or a development container.
-fn is_disposable(directory: &Path) -> bool {
-    let is_started_by_cargo = std::env::var_os("CARGO_MANIFEST_DIR").is_some();
-    let temporary = std::env::temp_dir().canonicalize();
-    is_started_by_cargo || temporary.is_ok_and(|temporary| directory.starts_with(temporary))
+/// Tests and tutorials also run in pods, such as those of a CI runner or a development container. An image whose command
+/// is `cargo run --release` is a deployment.
+fn is_in_development() -> bool {
+    cfg!(debug_assertions) && std::env::var_os("CARGO_MANIFEST_DIR").is_some()
 }
 
 /// Logs the messages that a volatile store still has at the end of a shutdown.

@@ -46,18 +46,23 @@ fn log(folder: impl AsRef<Path>, variables: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn correct_deployments_and_tests_start_in_a_pod() {
+fn only_a_debug_build_that_cargo_has_started_is_exempt() {
+    let by_cargo = log(in_memory(), &[POD, ("CARGO_MANIFEST_DIR", "/app")]);
+    assert_eq!(by_cargo.contains("refused: "), !cfg!(debug_assertions), "{by_cargo}");
+    let temporary = log(in_memory(), &[POD, ("TMPDIR", "/dev/shm")]);
+    assert!(temporary.contains("refused: "), "{temporary}");
+    let outside = log(in_memory(), &[]);
+    assert!(!outside.contains("refused: ") && !outside.contains("stay in the store"), "{outside}");
+}
+
+#[test]
+fn disk_is_a_volume_unless_it_is_the_root_of_the_pod() {
     let on_disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let has_disk = einmal::store::embedded::check_file_system(on_disk.path()).severity
-        != einmal::check::Severity::Warning;
+    let found = Command::new("stat").args(["--format=%m"]).arg(on_disk.path()).output().unwrap();
     // The build directory of a container is no volume either.
-    let elsewhere = in_memory();
-    let variables = [POD, ("TMPDIR", elsewhere.path().to_str().unwrap())];
-    assert_eq!(log(&on_disk, &variables).contains("refused: "), !has_disk);
-    for variables in [&[POD, ("TMPDIR", "/dev/shm")][..], &[POD, ("CARGO_MANIFEST_DIR", "/app")], &[]] {
-        let log = log(in_memory(), variables);
-        assert!(!log.contains("refused: ") && !log.contains("stay in the store"), "{variables:?}: {log}");
-    }
+    let is_volatile = einmal::store::embedded::check_file_system(on_disk.path()).severity
+        == einmal::check::Severity::Warning;
+    assert_eq!(log(&on_disk, &[POD]).contains("refused: "), is_volatile || found.stdout == b"/\n");
 }
 
 #[test]

@@ -97,3 +97,9 @@ pub fn missing(names: Names, advice: &str) -> InvalidSetting {
         if others.is_empty() { String::new() } else { format!(" (also read: {})", others.join(", ")) };
     InvalidSetting::new(name, format!("must be set {advice}{others}"))
 }
+
+/// Returns whether this process runs in a pod. The kubelet sets this variable in every container.
+#[must_use]
+pub fn is_in_kubernetes() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some_and(|host| !host.is_empty())
+}

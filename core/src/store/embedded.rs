@@ -94,6 +94,8 @@ use crate::claim::{
 };
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::DedupKey;
+use crate::store::queue::EntryId;
+use crate::store::queued_entry::EntryClaims;
 
 pub use self::check::check_capacity;
 pub(crate) use self::config::BaseConfig;
@@ -373,6 +375,14 @@ impl<E: Engine> DedupStore for EmbeddedStore<E> {
 
     async fn close_store(&self) -> Result<(), StoreError> {
         self.close().await
+    }
+
+    async fn __private_claim_entries(
+        &self,
+        _requests: &[ClaimRequest],
+        _entries: &[EntryId],
+    ) -> Option<EntryClaims> {
+        None
     }
 
     fn __private_has_other_owners(&self) -> bool {

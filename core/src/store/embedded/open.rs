@@ -122,10 +122,12 @@ pub(super) fn open<E: Engine>(
     // was ever confirmed.
     if !creating && journaled.batch > metadata.batch {
         let detail = format!(
-            "writes have been lost: batch {} was durable, but the database ends at batch {}",
+            "writes have been lost: batch {} was durable, but the database ends at batch {}. Its files were copied while \
+             the store was running, or the disk has lost them; nothing was deleted: recover the intact data with \
+             `einmal export`, and then `einmal import --accept-incomplete` into an empty directory",
             journaled.batch, metadata.batch
         );
-        return Err(base.error(StoreErrorKind::Corrupt, &detail));
+        return Err(base.error(StoreErrorKind::Corrupt, &detail).without_advice());
     }
     if metadata.epoch >= MAX_EPOCH {
         return Err(

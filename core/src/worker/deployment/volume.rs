@@ -52,8 +52,8 @@ fn no_volume(directory: &Path) -> Hazard {
             "the directory {directory:?} is deleted with this pod. Each deploy would lose the accepted webhooks, jobs, \
              retries and dead letters in the store, and resent messages would run again"
         ),
-        repair: "Mount a persistent volume there, or use PostgreSQL or Redis. An `emptyDir` is not a persistent volume. A \
-                 Kafka consumer with a disposable store also needs the permanent value `new-store`"
+        repair: "Mount a persistent volume there, or use PostgreSQL or Redis. Neither an `emptyDir` nor a Dockerfile's \
+                 `VOLUME` is one. A Kafka consumer with a disposable store also needs the permanent value `new-store`"
             .to_owned(),
     }
 }

@@ -211,8 +211,8 @@ impl<R: Read> ExportReader<R> {
 }
 
 pub(super) fn damaged_error(detail: &str) -> StoreError {
-    let advice = "use another export, and first empty the new directory if this import has left files in it";
-    StoreError::new(StoreErrorKind::Corrupt, format!("the export {detail}; {advice}")).without_advice()
+    StoreError::new(StoreErrorKind::Corrupt, format!("the export {detail}; use another export"))
+        .without_advice()
 }
 
 fn read_error(error: io::Error) -> StoreError {

@@ -11,7 +11,7 @@ use crate::clock::Timestamp;
 use crate::error::{StoreError, StoreErrorKind};
 use crate::message::id::{DedupKey, Scope};
 use crate::store::StoreTime;
-use crate::store::embedded::config::EmbeddedConfig;
+use crate::store::embedded::config::{BaseConfig, EmbeddedConfig};
 use crate::store::embedded::disk::{Batch, Database, changes};
 use crate::store::embedded::encoding::{self, StoreMetadata};
 use crate::store::embedded::engine::Engine;
@@ -57,8 +57,8 @@ impl<E: Engine> EmbeddedStore<E> {
     /// interrupted handlers. Stop using the old store, because two copies do not deduplicate against each other.
     ///
     /// The new files are as small as possible, so exporting and importing is also the way to compact a store. The
-    /// directory cannot be opened until the import has finished, and a retry needs an empty directory. This function
-    /// blocks.
+    /// directory cannot be opened until an import has finished. A refused import leaves only the file
+    /// `einmal.unfinished`, and can be repeated. This function blocks.
     ///
     /// # Errors
     /// - [`Misuse`](StoreErrorKind::Misuse) if the directory is not empty, or if the export is incomplete and
@@ -86,39 +86,19 @@ impl<E: Engine> EmbeddedStore<E> {
             batch: 0,
             mark: time.mark(),
         });
-        let new_store = NewStore::begin(config, |name| name == "lost+found")?;
-        let mut importer = Importer::new::<E>(&*new_store.disk, format, metadata.mark.store_time);
-        let summary = loop {
-            match source.next()? {
-                Ok(frame) => importer.take(frame)?,
-                Err(summary) => break summary,
+        let is_allowed = |name: &str| name == "lost+found";
+        let new_store = NewStore::begin(config, is_allowed)?;
+        let importer = Importer::new::<E>(&*new_store.disk, format, metadata.mark.store_time);
+        match importer.run(&mut source, &config.base, incomplete) {
+            Ok((imported, start_markers)) => {
+                new_store.finish(format, &metadata, &start_markers).map(|()| imported)
             }
-        };
-        let Importer { ref totals, .. } = importer;
-        let entry_counts = |a: &ExportSummary| (a.records, a.user_entries, a.appended, a.start_markers);
-        if entry_counts(totals) != entry_counts(&summary) {
-            return Err(damaged_error("does not contain the number of entries that its trailer states"));
+            Err(error) => {
+                // If files remain, the next import says so.
+                drop(new_store.discard(is_allowed));
+                Err(error)
+            }
         }
-        if incomplete == Incomplete::Refuse && !summary.missing.is_empty() {
-            let detail = format!(
-                "the export is incomplete and was refused; it is missing: {}",
-                summary.missing.join("; ")
-            );
-            return Err(config.base.error(StoreErrorKind::Misuse, &detail));
-        }
-        let start_markers = importer.end()?;
-        let mut missing = summary.missing;
-        if !missing.is_empty() {
-            // Rebuild the queue counters. Otherwise a queue would expect rows that are missing.
-            let mut batch = Batch::new();
-            let removed = ordered::recount(&mut BatchOverlay(&*new_store.disk, &mut batch))?;
-            new_store.disk.write_durably(changes(&batch), &[])?;
-            missing.extend(
-                (removed > 0).then(|| format!("{removed} queue entries that were only partly readable")),
-            );
-        }
-        new_store.finish(format, &metadata, &start_markers)?;
-        Ok(Imported { records: summary.records, user_entries: summary.user_entries, missing })
     }
 }
 
@@ -156,6 +136,49 @@ impl<'a> Importer<'a> {
             start_markers: Vec::new(),
             totals: ExportSummary::default(),
         }
+    }
+
+    /// Writes all frames of `source`. Returns the start markers too, which belong in the journal.
+    fn run(
+        mut self,
+        source: &mut ExportReader<impl Read>,
+        base: &BaseConfig,
+        incomplete: Incomplete,
+    ) -> Result<(Imported, Vec<(DedupKey, Record)>), StoreError> {
+        let summary = loop {
+            match source.next()? {
+                Ok(frame) => self.take(frame)?,
+                Err(summary) => break summary,
+            }
+        };
+        let entry_counts = |a: &ExportSummary| (a.records, a.user_entries, a.appended, a.start_markers);
+        if entry_counts(&self.totals) != entry_counts(&summary) {
+            return Err(damaged_error("does not contain the number of entries that its trailer states"));
+        }
+        if incomplete == Incomplete::Refuse && !summary.missing.is_empty() {
+            let detail = format!(
+                "the export is incomplete and was refused; it is missing: {}. To recover the rest, import the store's \
+                 export with `--accept-incomplete`",
+                summary.missing.join("; ")
+            );
+            return Err(base.error(StoreErrorKind::Misuse, &detail));
+        }
+        let disk = self.disk;
+        let start_markers = self.end()?;
+        let mut missing = summary.missing;
+        if !missing.is_empty() {
+            // Rebuild the queue counters. Otherwise a queue would expect rows that are missing.
+            let mut batch = Batch::new();
+            let removed = ordered::recount(&mut BatchOverlay(disk, &mut batch))?;
+            disk.write_durably(changes(&batch), &[])?;
+            missing.extend(
+                (removed > 0).then(|| format!("{removed} queue entries that were only partly readable")),
+            );
+        }
+        Ok((
+            Imported { records: summary.records, user_entries: summary.user_entries, missing },
+            start_markers,
+        ))
     }
 
     fn take(&mut self, frame: format::Frame) -> Result<(), StoreError> {
@@ -229,7 +252,7 @@ impl<'a> Importer<'a> {
         self.disk.write_durably(changes(&std::mem::take(&mut self.batch)), &[])
     }
 
-    /// Writes the key counts and the last batch. Returns the start markers, which belong in the journal.
+    /// Writes the key counts and the last batch, and returns the start markers.
     fn end(mut self) -> Result<Vec<(DedupKey, Record)>, StoreError> {
         for (scope, count) in std::mem::take(&mut self.scopes) {
             self.put(encoding::count_key(scope.as_str()), encoding::encode(&count)?)?;

@@ -25,7 +25,8 @@ pub(super) struct NewStore<'a, E: Engine> {
 }
 
 impl<'a, E: Engine> NewStore<'a, E> {
-    /// Starts creating a store. The directory may contain only the files whose names `is_allowed` accepts.
+    /// Starts creating a store. The directory may contain only the files whose names `is_allowed` accepts, and the marker
+    /// that [`discard`](Self::discard) leaves.
     pub(super) fn begin(
         config: &'a EmbeddedConfig<E>,
         is_allowed: impl Fn(&str) -> bool,
@@ -34,16 +35,17 @@ impl<'a, E: Engine> NewStore<'a, E> {
         let prepared = || -> io::Result<bool> {
             permissions::create_directory(path)?;
             for name in file_names(path)? {
-                if !is_allowed(&name.to_string_lossy()) {
+                if name != UNFINISHED_MARKER && !is_allowed(&name.to_string_lossy()) {
                     return Ok(false);
                 }
             }
             // The order matters: with only `CREATING_MARKER` present, opening the directory would create an empty
             // store.
-            for mark in [UNFINISHED_MARKER, CREATING_MARKER] {
-                File::create_new(path.join(mark))?.sync_all()?;
-                sync_directory(path)?;
-            }
+            File::create(path.join(UNFINISHED_MARKER))?.sync_all()?;
+            sync_directory(path)?;
+            // This fails if another process has begun too.
+            File::create_new(path.join(CREATING_MARKER))?.sync_all()?;
+            sync_directory(path)?;
             Ok(true)
         };
         match prepared() {
@@ -60,6 +62,22 @@ impl<'a, E: Engine> NewStore<'a, E> {
             Err(error) => return Err(creation_error(config, error)),
         }
         Ok(Self { config, disk: open_database::<E>(&config.base)? })
+    }
+
+    /// Deletes what was written since [`begin`](Self::begin), which got the same `is_allowed`. The remaining marker keeps
+    /// a service from taking the directory for a new store.
+    pub(super) fn discard(self, is_allowed: impl Fn(&str) -> bool) -> io::Result<()> {
+        let Self { config, disk } = self;
+        let path = &config.base.path;
+        drop(disk);
+        for name in file_names(path)? {
+            let file = path.join(&name);
+            if name == UNFINISHED_MARKER || is_allowed(&name.to_string_lossy()) {
+                continue;
+            }
+            if file.is_dir() { fs::remove_dir_all(file)? } else { fs::remove_file(file)? }
+        }
+        sync_directory(path)
     }
 
     /// Writes the metadata and the journal, syncs them, and removes the marker files.

@@ -115,11 +115,7 @@ async fn import_refuses_a_damaged_export() {
     }
     let left = refused(&[&bytes[..], b"z"].concat(), "longer");
     assert_eq!(error(&left).await.kind(), StoreErrorKind::Corrupt);
-    assert_eq!(
-        import(&left, &bytes).unwrap_err().kind(),
-        StoreErrorKind::Misuse,
-        "a retry needs an empty directory"
-    );
+    import(&left, &bytes).unwrap();
 }
 
 #[tokio::test]
