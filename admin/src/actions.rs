@@ -111,6 +111,7 @@ pub(crate) fn notice(values: &Params) -> Html {
         "ended" => "The redrive had already ended.".to_owned(),
         "forget" => "The message is forgotten. Its next delivery runs as a new message.".to_owned(),
         "force" => "The message runs again when it is next delivered or redriven.".to_owned(),
+        "force-stored" => "The message's attempts are reset.".to_owned(),
         "rerun" => {
             "The store has no record of this message, so its next delivery runs anyway. The request was \
                     stored, so its transactional step writes again."

@@ -33,6 +33,7 @@ pub(crate) fn router(site: Site) -> Router {
         .route("/message", get(pages::message::show))
         .route("/audit", get(pages::audit::show))
         .route("/look", post(pages::content::reveal))
+        .route("/record-keys", post(pages::dead_letters::reveal_record_keys))
         .route("/download", post(pages::content::download))
         // A GET shows the confirmation page, and only a POST performs the action.
         .route("/move", get(dead_letters::confirm).post(dead_letters::execute))

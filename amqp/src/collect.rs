@@ -132,6 +132,8 @@ impl AmqpCollector {
         // The first call fails if the store does not support queues, and the second if it is unavailable.
         operator.collect(&[], scope, Reading::Moves).await?;
         operator.overview().await?;
+        // Each dead letter is compared with the archive, which is then listed only once.
+        let operator = &operator.snapshot();
 
         let config = &self.config;
         // Every counted dead letter is "missed" until it has been stored.

@@ -175,7 +175,7 @@
 //! | `api`, `api-client` | `Service::api`, for idempotent routes and long-running operations, and a client for them |
 //! | `webhook` | `Service::webhook` and `Service::accept_webhook` |
 //! | `webhook-keys`, `webhook-fetch` | providers that sign with a key pair, and a fetcher for their keys |
-//! | `http-destination` | `HttpDestination`, which posts outbox messages with an idempotency key |
+//! | `http-destination` | `types::HttpDestination`, which posts outbox messages with an idempotency key |
 //! | `webhook-destination` | a destination that sends webhooks |
 //! | `ops` | `Service::serve_ops`: `/live`, `/ready` and `/metrics` |
 //! | `metrics-0_25` | Einmal's metrics in your own exporter for `metrics` 0.25; one for 0.24 needs no feature |
@@ -308,9 +308,6 @@ pub use einmal_testkit as testkit;
 // Short paths that the manual or an example imports. The reference lists each with a link to its module.
 #[doc(no_inline)]
 pub use einmal::{jobs, operator, outbox, relay};
-#[cfg(feature = "http-destination")]
-#[doc(no_inline)]
-pub use einmal_http::HttpDestination;
 #[doc(no_inline)]
 pub use extract::Form;
 #[cfg(feature = "sled")]

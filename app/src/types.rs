@@ -1,10 +1,10 @@
-//! Types that appear in signatures, and that only some programs have to name.
+//! Types that only some programs have to name.
 //!
 //! A function that returns a [`Consumer`](crate::Consumer) names its source, as in `Consumer<KafkaTopics>`. One that
 //! configures any consumer has the bound [`Source`]. The methods of a handler, such as `with_state`, are on
 //! [`HandlerFn`].
 //!
-//! Each of these types also has a short path, such as `einmal_app::Delivery`, which the manual uses.
+//! Most of these types also have a short path, such as `einmal_app::Delivery`, which the manual uses.
 
 pub use bytes::Bytes;
 pub use einmal::worker::{CircuitBreaker, Lanes, PauseSwitch};
@@ -12,6 +12,8 @@ pub use einmal::{
     DedupKey, Delivery, Fingerprint, FingerprintPolicy, MessageId, Password, Position, Recovered, Reply,
     Scope, Settings, Tls,
 };
+#[cfg(feature = "http-destination")]
+pub use einmal_http::HttpDestination;
 pub use tokio_util::sync::CancellationToken;
 
 pub use crate::handler::{HandlerFn, IntoReply, Plain};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use einmal::__private::{
-    decide_with_rerun, describe_release_by_archive, describe_release_by_entry, entry_of, find_in_flight,
-    supports_reruns,
+    decide_with_rerun, describe_decision, describe_release_by_archive, describe_release_by_entry, entry_of,
+    find_in_flight, refusal_to_release, supports_reruns,
 };
 use einmal::DedupKey;
 use einmal::operator::{Decided, Decision, Selection};
@@ -74,6 +74,8 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
     let mut key = DedupKey::new(filter::scope(&args.scope)?, filter::id(&args.id)?);
     let action = decision.name();
     let mut hint = None;
+    // Replaces the reason of a refusal, which can't name a message.
+    let mut named_refusal = None;
     let mut is_requested = false;
     let is_rerun = matches!(decision, Decision::Forget | Decision::Force(_));
     let work = async |store: &mut Store| {
@@ -101,12 +103,16 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
                 return Ok((Some(Decided::Absent), store.name.clone()));
             }
         }
+        if let Some(reason) = refusal_to_release(&history).filter(|_| decision == Decision::Release) {
+            named_refusal = Some(reason);
+            return Ok((Some(Decided::Refused("it is held")), store.name.clone()));
+        }
         errln!(
             "Store: {}\nAbout to {action} {key_name} (state: {}).",
             store.name,
             state.map_or("no record", inspect::state_label)
         );
-        errln!("{}", decision.effect());
+        errln!("{}", describe_decision(decision, history.stored.is_some()));
         if let Some(effect) = effect_on_steps {
             errln!("{}", text::sanitize(effect));
         }
@@ -137,7 +143,7 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
     let (result, reason) = match decided {
         Decided::Done => ("done", None),
         Decided::Absent => ("absent", None),
-        Decided::Refused(reason) => ("refused", Some(reason)),
+        Decided::Refused(reason) => ("refused", Some(named_refusal.as_deref().unwrap_or(reason))),
     };
     if global.json {
         json(&json!({ "action": action, "key": key, "result": result, "refusal": reason }))?;
@@ -153,7 +159,7 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
             errln!("There is no record of {key_name} in {name}, so its next delivery runs anyway. {request}");
         }
         Decided::Absent => errln!("There is no record of {key_name} in {name}."),
-        Decided::Refused(reason) => errln!("Nothing was changed: {reason}."),
+        Decided::Refused(_) => errln!("Nothing was changed: {}.", reason.unwrap_or_default()),
     }
     if let Some(hint) = hint {
         errln!("{hint}");
@@ -197,6 +203,7 @@ pub(crate) async fn move_dead_letters(
             "delete",
             "Deleted",
             "They are deleted from the archive, including their payloads and steps. This can't be undone.\n\
+             If a broker's dead-letter queue has copies, run `einmal collect` first, or it will import them later.\n\
              Their errors can remain in records and logs: to remove a customer's data, use `einmal erase`.",
         ),
     };

@@ -207,7 +207,9 @@ fn describe_result(stored: u64, known: u64) -> String {
     match known {
         0 => format!("Stored {stored}."),
         _ => {
-            format!("Stored {stored}; {known} had already been collected, stored by a worker, or completed.")
+            format!(
+                "Stored {stored}; {known} had already been collected, stored by a worker, completed or archived."
+            )
         }
     }
 }

@@ -31,8 +31,8 @@ pub(crate) struct DeadLettersArgs {
     /// List individual dead letters instead of groups. The default --limit is 100.
     #[arg(long)]
     list: bool,
-    /// Show individual dead letters with their payloads and headers. The default --limit is 10. The access is
-    /// recorded in the audit log.
+    /// Show individual dead letters with their record keys, headers and payloads. With --list, the table has each
+    /// record key and the start of each payload. The default --limit is 10. The access is recorded in the audit log.
     #[arg(long)]
     payload: bool,
     /// List every match, without the default limit. With --json, this exports the dead letters.

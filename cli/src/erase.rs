@@ -19,7 +19,7 @@ pub(crate) struct EraseArgs {
     /// spaces.
     #[arg(required_unless_present = "record_key")]
     text: Vec<String>,
-    /// Erase the messages that have this record key or ordering key. The flag can be repeated.
+    /// Erase the messages that have this record key or ordering key, with its case. The flag can be repeated.
     #[arg(long, alias = "key", value_name = "KEY", allow_hyphen_values = true)]
     record_key: Vec<String>,
     /// Also match within longer words, so that cus_42 matches cus_421.
@@ -171,13 +171,18 @@ fn describe(title: &str, report: &ErasureReport) -> String {
             Some(obstacle @ Obstacle::SharedMessage) => format!(" remains: {obstacle} with --whole-messages"),
             Some(obstacle) => format!(" remains: {obstacle}"),
         };
-        lines.push(format!("  {}{reason}", sanitize(&example.name)));
+        let times = if example.count > 1 { format!("{} × ", example.count) } else { String::new() };
+        lines.push(format!("  {times}{}{reason}", sanitize(&example.name)));
     }
     if !report.near_matches.is_empty() {
-        lines.push("The places with a longer word include:".to_owned());
+        lines.push("The near matches, which stay, include:".to_owned());
         lines.extend(report.near_matches.iter().map(|name| format!("  {}", sanitize(name))));
-        lines.push("Inspect them with `einmal get` or `einmal dead-letters --payload`. To erase one, pass its longer word \
-             as a text. To erase all, pass --within-words.".to_owned());
+        lines.push(
+            "Inspect them with `einmal get --payload`. To erase one, pass its own word or key.".to_owned(),
+        );
+    }
+    if report.within_words > 0 {
+        lines.push("To erase all places with a longer word, pass --within-words.".to_owned());
     }
     lines.join("\n")
 }

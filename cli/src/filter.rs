@@ -36,8 +36,8 @@ pub(crate) struct FilterArgs {
     /// einmal-address.
     #[arg(long, value_name = "NAME[=VALUE]")]
     header: Vec<OsString>,
-    /// Match this whole ordering key, record key, routing key, subject or message group. Case is ignored, except in
-    /// a key that a broker's consumer takes from a field or a format. Write a binary key as 0x….
+    /// Match this whole ordering key, record key, routing key, subject or message group, with its case.
+    /// Write a binary key as 0x….
     #[arg(long, visible_alias = "ordering-key", alias = "key")]
     #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = not_blank)]
     record_key: Option<String>,

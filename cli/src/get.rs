@@ -7,7 +7,9 @@ use std::ffi::OsString;
 
 use anyhow::Result;
 use einmal::__private::{WaitingMessages, entry_of, find_waiting, group_actions, is_cancelled, reveal_entry};
-use einmal::operator::{Filter, Key, KeyHistory, Operator, PastRedrive, QueueEntry, StepInfo, error_heading};
+use einmal::operator::{
+    DeadLetterInfo, Filter, Key, KeyHistory, Operator, PastRedrive, QueueEntry, StepInfo, error_heading,
+};
 use einmal::store::{RecordQuery, State};
 use einmal::{DedupKey, Delivery, MessageId, Scope, Timestamp};
 use serde::Serialize;
@@ -39,7 +41,8 @@ pub(crate) struct GetArgs {
     /// In a large store, scan every record and every queue, so that small and idle scopes are searched too.
     #[arg(long, conflicts_with = "id")]
     all_scopes: bool,
-    /// Also show the payload and headers of a message that waits in the store. The access is recorded in the audit log.
+    /// Also show the record key, headers and payload of a waiting message or a dead letter. The access is recorded in
+    /// the audit log.
     #[arg(long)]
     payload: bool,
     #[command(flatten)]
@@ -179,12 +182,27 @@ async fn show(global: &GlobalArgs, args: &GetArgs, store: &Store, found: &[Messa
     Ok(())
 }
 
-/// Returns the content of a waiting message, or says why there is none.
+/// Returns the dead letter that a redrive would run, or else the newest.
+fn current_dead_letter(history: &KeyHistory) -> Option<&DeadLetterInfo> {
+    history.letters.iter().max_by_key(|dead_letter| {
+        let is_redrivable = history.redrivable.as_ref() == Some(&dead_letter.id);
+        (is_redrivable, !dead_letter.is_archived, dead_letter.at)
+    })
+}
+
+/// Returns the content of a waiting message or a dead letter, or says why there is none.
 async fn reveal(args: &GetArgs, store: &Store, found: &MessageHistory) -> Result<Option<Delivery>> {
     let mut message = None;
     if let (Some(stored), Some(entry)) = (&found.history.stored, &found.queue_entry) {
         message =
             reveal_entry(&store.operator, &stored.queue, &entry.handle, &args.audit.actor(), "view").await?;
+    }
+    if message.is_none()
+        && let Some(dead_letter) = current_dead_letter(&found.history)
+    {
+        let what = format!("payload and headers of dead letter {}", dead_letter.id);
+        store.operator.record(&args.audit.actor(), "view", what, Some(&found.dedup_key)).await?;
+        message.clone_from(&dead_letter.delivery);
     }
     let name = text::describe_key(&found.dedup_key);
     let id = shell_word(found.dedup_key.id().as_str());
@@ -195,9 +213,7 @@ async fn reveal(args: &GetArgs, store: &Store, found: &MessageHistory) -> Result
                 "The queue of {name} is too long to search. To read all of it:\n  einmal get --all-scopes --payload {id}"
             );
         }
-        (None, ..) if !found.history.letters.is_empty() => {
-            errln!("{name} is a dead letter. To see its payload:\n  einmal dead-letters --payload --id {id}");
-        }
+        (None, ..) if !found.history.letters.is_empty() => errln!("The dead letter of {name} can't be read."),
         (None, ..) => errln!("{name} does not wait in the store, so the store has no payload of it."),
     }
     Ok(message)
@@ -348,7 +364,7 @@ async fn print(
             outln!("  last error       {}", sanitize(&*error_heading(error)));
         }
     }
-    if let Some(message) = message {
+    if let Some(message) = message.filter(|_| queue_entry.is_some()) {
         message::print(message)?;
     }
     for step in &history.steps {
@@ -370,6 +386,11 @@ async fn print(
     for dead_letter in &history.letters {
         outln!("");
         dead_letters::print_details(dead_letter)?;
+        let is_revealed = queue_entry.is_none()
+            && current_dead_letter(history).is_some_and(|current| std::ptr::eq(current, dead_letter));
+        if let Some(message) = message.filter(|_| is_revealed) {
+            message::print(message)?;
+        }
         if history.redrivable.as_ref() != Some(&dead_letter.id) {
             outln!("  {}", operator.redrivability(dead_letter).await?.explanation());
         }

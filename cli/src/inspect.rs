@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::num::NonZeroUsize;
 
 use anyhow::Result;
-use einmal::__private::is_cancelled;
+use einmal::__private::{find_holders, is_cancelled, waits_in_store};
 use einmal::operator::{AuditEntry, Key, Operator, Report, error_heading};
 use einmal::store::{RecordQuery, State};
 use serde::Serialize;
@@ -129,9 +129,10 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
         let has_owner = keys.iter().any(|key| key.lease_until.is_some_and(|until| until > key.now));
         let workers = if has_owner { stats::workers(store).await } else { stats::Workers::default() };
         workers.error.inspect(|message| errln!("{message}"));
-        Ok((keys, workers.reports.unwrap_or_default(), store.name.clone()))
+        let holders = find_holders(&store.operator, &keys).await?;
+        Ok((keys, holders, workers.reports.unwrap_or_default(), store.name.clone()))
     };
-    let (mut keys, workers, name) = store::with_store(global, work).await?;
+    let (mut keys, holders, workers, name) = store::with_store(global, work).await?;
     let has_more = keys.len() > limit;
     let is_empty = keys.is_empty();
     keys.truncate(limit);
@@ -147,13 +148,20 @@ pub(crate) async fn list(global: &GlobalArgs, args: &ListArgs) -> Result<Exit> {
             let lease = key.lease_until.map(|until| {
                 if until > key.now { short_duration(until.since(key.now)) } else { "none".into() }
             });
+            let next_attempt = match holders.get(&key.key) {
+                Some(holder) => Some(format!("held by {}", holder.id().as_str())),
+                None if waits_in_store(&key) && key.not_before <= Some(key.now) => {
+                    Some("waits in the store".into())
+                }
+                None => format_next_run(&key),
+            };
             [
                 Some(key.key.scope().as_str().to_owned()),
                 Some(key.key.id().as_str().to_owned()),
                 Some(short_duration(key.now.since(key.first_at))),
                 worker.or_else(|| key.owner.clone()),
                 lease,
-                format_next_run(&key),
+                next_attempt,
                 key.ended_at.map(|at| relative_time(at, key.now)),
                 Some(key.counters.failures.to_string()),
                 reason(&key),

@@ -54,8 +54,7 @@ pub(crate) struct ListArgs {
     /// List only the entries in this state.
     #[arg(long, value_enum, requires = "queue")]
     state: Option<StateArg>,
-    /// List only the entries with this ordering key or record key. Case is ignored, except in a key that a broker's
-    /// consumer takes from a field or a format.
+    /// List only the entries with this ordering key or record key, with its case.
     #[arg(long, aliases = ["key", "record-key"], value_name = "KEY", requires = "queue")]
     #[arg(allow_hyphen_values = true, value_parser = crate::filter::not_blank)]
     ordering_key: Option<String>,

@@ -10,7 +10,10 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use einmal::__private::adapt::UNREADABLE;
-use einmal::__private::{Exclusions, describe_overtaken, old_keys, parked_again, remove_old_doubts};
+use einmal::__private::{
+    Exclusions, describe_held_by_redrive, describe_overlapping_redrives, describe_overtaken, old_keys,
+    parked_again, remove_old_doubts,
+};
 use einmal::operator::{
     Group, KeyHistory, Operator, OperatorError, Preview, Redrive, RedriveOptions, Selection, Started,
 };
@@ -182,10 +185,11 @@ async fn redrive(
     output.preview = preview;
     let Preview { run, run_as_new, answered, id_reused, resent, foreign, needs_id, .. } = output.preview;
     let may_run = run + run_as_new + output.preview.in_doubt + foreign + needs_id;
-    let overtaken = match may_run + resent {
-        0 => None,
-        _ => describe_overtaken(&store.operator, &selection).await?,
-    };
+    let mut order_warnings = Vec::new();
+    if may_run + resent > 0 {
+        order_warnings.extend(describe_held_by_redrive(&store.operator, &selection).await?);
+        order_warnings.extend(describe_overtaken(&store.operator, &selection).await?);
+    }
     let preview = format!(
         "Store: {}\n{} selected:\n{}\nWhat will happen{}:\n{}{}",
         store.name,
@@ -195,7 +199,7 @@ async fn redrive(
             .map(|count| format!(" (estimated from {count} of them; --dry-run checks all)"))
             .unwrap_or_default(),
         describe_preview(&output.preview, args.call_again),
-        overtaken.map(|warning| format!("\n{warning}")).unwrap_or_default()
+        order_warnings.iter().flat_map(|warning| ["\n", warning]).collect::<String>()
     );
     match (args.dry_run, global.json) {
         (true, true) => {}
@@ -209,16 +213,8 @@ async fn redrive(
         let file = text::sanitize(&*file.to_string_lossy());
         errln!("The payload is replaced with that in {file}, and the original is archived.");
     }
-    let overlaps =
-        |redrive: &&Redrive| !redrive.state.has_ended() && selection.includes_queue(&redrive.queue);
-    for unfinished in store.operator.redrives().await?.iter().filter(overlaps) {
-        let id = &unfinished.id;
-        let scope = text::sanitize(text::queue_scope(&unfinished.queue));
-        let who = text::sanitize(&unfinished.actor.who);
-        errln!(
-            "Redrive {id} of \"{scope}\", started by {who}, has not ended. A dead letter that both redrives \
-             select runs only once."
-        );
+    for warning in describe_overlapping_redrives(&store.operator, &selection).await? {
+        errln!("{}", text::sanitize(warning));
     }
     let mut pauses = store.operator.pauses().await?;
     pauses.retain(|pause| selection.groups().iter().any(|group| pause.holds_queue(&group.example.queue)));

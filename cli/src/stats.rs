@@ -98,17 +98,10 @@ impl Stats {
         let pauses = store.operator.pauses().await?;
         let projection = store.operator.projection().await?;
         let destination_outages = store.operator.destination_outages().await?;
-        let mut holders = Vec::new();
-        for queue in
-            overview.queues.iter().filter(|queue| queue.waiting > 0 && !queue.dead_letters.is_empty())
-        {
-            match sample_holders(&store.operator, &queue.name).await {
-                Ok(found) => holders.extend(found),
-                Err(error) => {
-                    holders.push(format!("The held keys of {:?} can't be read: {error}.", queue.name))
-                }
-            }
-        }
+        let may_hold =
+            overview.queues.iter().filter(|queue| queue.waiting > 0 && !queue.dead_letters.is_empty());
+        let names: Vec<_> = may_hold.map(|queue| queue.name.as_str()).collect();
+        let holders = sample_holders(&store.operator, &names).await?;
         Ok(Self {
             address,
             at,

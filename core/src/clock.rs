@@ -18,13 +18,14 @@ use serde::{Deserialize, Serialize};
 /// # Examples
 ///
 /// ```
-/// use std::time::Duration;
+/// use std::time::{Duration, SystemTime};
 ///
 /// use einmal::Timestamp;
 ///
 /// let sent_at = Timestamp::from_micros(1_700_000_000_000_000);
 /// let deadline = sent_at.after(Duration::from_secs(30));
 /// assert_eq!(deadline.since(sent_at), Duration::from_secs(30));
+/// assert_eq!(SystemTime::from(deadline), SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_030));
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Timestamp(u64);
@@ -60,13 +61,18 @@ impl Timestamp {
     }
 }
 
+/// A timestamp after the year 9999 becomes the end of that year, which every platform and RFC 3339 can express.
+impl From<Timestamp> for std::time::SystemTime {
+    fn from(at: Timestamp) -> Self {
+        const LATEST: Duration = Duration::from_secs(253_402_300_799);
+        Self::UNIX_EPOCH + at.since(Timestamp::MIN).min(LATEST)
+    }
+}
+
 /// Formats `at` for a log line or a health issue, to the second.
 #[must_use]
 pub fn format_utc(at: Timestamp) -> String {
-    /// The end of the year 9999, which is the last that RFC 3339 can express.
-    const LATEST: Duration = Duration::from_secs(253_402_300_799);
-    let since_1970 = at.since(Timestamp::MIN).min(LATEST);
-    humantime::format_rfc3339_seconds(std::time::UNIX_EPOCH + since_1970).to_string()
+    humantime::format_rfc3339_seconds(at.into()).to_string()
 }
 
 fn micros(duration: Duration) -> u64 {

@@ -62,9 +62,18 @@ pub struct StoreError {
     omits_advice: bool,
     is_conflict: bool,
     is_lock_timeout: bool,
-    is_job_limit: bool,
+    send_limit: Option<SendLimit>,
     max_write: Option<std::num::NonZeroU32>,
     fits_as_dead_letter: bool,
+}
+
+/// A limit on the messages that handlers send. The store itself still works when one is reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SendLimit {
+    /// It stops every handler that can send.
+    Outbox,
+    /// It stops only the handlers that send to that queue.
+    JobQueue,
 }
 
 impl StoreError {
@@ -79,7 +88,7 @@ impl StoreError {
             omits_advice: false,
             is_conflict: false,
             is_lock_timeout: false,
-            is_job_limit: false,
+            send_limit: None,
             max_write: None,
             fits_as_dead_letter: false,
         }
@@ -125,14 +134,17 @@ impl StoreError {
         Self { is_conflict, is_lock_timeout, ..Self::new(kind, message).without_advice() }
     }
 
-    /// Marks the error as the limit of a job queue, which stops only the handlers that send to it.
-    pub(crate) const fn for_job_limit(mut self) -> Self {
-        self.is_job_limit = true;
+    pub(crate) const fn with_send_limit(mut self, limit: SendLimit) -> Self {
+        self.send_limit = Some(limit);
         self
     }
 
+    pub(crate) const fn send_limit(&self) -> Option<SendLimit> {
+        self.send_limit
+    }
+
     pub(crate) const fn is_job_limit(&self) -> bool {
-        self.is_job_limit
+        matches!(self.send_limit, Some(SendLimit::JobQueue))
     }
 
     /// Adds the key or scope that the error concerns.

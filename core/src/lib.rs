@@ -200,27 +200,33 @@ pub mod __private {
         endpoints_of, ignoring_pause, monitor_routes, monitor_webhook, stops_nothing,
     };
     pub use crate::operator::exclusions::Exclusions;
-    pub use crate::operator::keys::is_cancelled;
+    pub use crate::operator::keys::{describe_decision, is_cancelled};
     pub use crate::operator::listing::without_payloads;
     pub use crate::operator::logouts::{MAX_LOGOUTS, is_logged_out, record_logout};
     pub use crate::operator::queues::content::reveal_entry;
+    pub use crate::operator::queues::counts::STORED_MESSAGES;
     pub use crate::operator::queues::followers::{
-        describe_release_by_archive, describe_release_by_entry, describe_release_by_group,
+        Followers, count_held_by_group, describe_held_by_redrive, describe_release_by_archive,
+        describe_release_by_entry, describe_release_by_group,
     };
     pub use crate::operator::queues::held_jobs::{describe_held_jobs, warning_to_run_now};
-    pub use crate::operator::queues::held_keys::{HeldKey, find_held_by, find_held_keys};
-    pub use crate::operator::queues::holders::{describe_holders, sample_holders};
-    pub use crate::operator::queues::locate::{WaitingMessages, entry_of, find_waiting};
+    pub use crate::operator::queues::held_keys::{
+        HeldKey, find_held_by, find_held_keys, find_holders, waits_in_store,
+    };
+    pub use crate::operator::queues::holders::{describe_holders, holder_key, sample_holders};
+    pub use crate::operator::queues::locate::{WaitingMessages, entry_of, find_waiting, refusal_to_release};
     pub use crate::operator::queues::release::{count_held_keys, release_held};
     pub use crate::operator::queues::retire::dead_letter_stranded;
     pub use crate::operator::queues::retries::sample_all_retries;
     pub use crate::operator::queues::stranded::{check_stored_messages, stranded_remedy};
     pub use crate::operator::queues::{
-        ONLY_COPY_WARNING, holding_dead_letter_key, is_destination, is_only_copy, shell_word,
+        ONLY_COPY_WARNING, held_by_key, holding_dead_letter_key, is_destination, is_only_copy, shell_word,
     };
     pub use crate::operator::redrive::candidate::{old_keys, parked_again};
     pub use crate::operator::redrive::explain_redrive_wait;
-    pub use crate::operator::redrive::in_flight::{InFlightDeadLetters, find_in_flight};
+    pub use crate::operator::redrive::in_flight::{
+        InFlightDeadLetters, describe_overlapping_redrives, find_in_flight,
+    };
     pub use crate::operator::redrive::overtaken::describe_overtaken;
     pub use crate::operator::replace::Replacement;
     pub use crate::operator::scope_names::find_scope;

@@ -27,7 +27,8 @@
 // - `grouping` decides which errors have the same cause.
 // - `collect` imports dead letters from a broker.
 // - `pause` holds back workers, `history` has their past activity, and `queues` has the entries that wait for them.
-// - `content` filters by record key and payload, and `erase` removes a text everywhere. Both search with `spelling`.
+// - `content` filters by record key and payload, and `erase` removes a text everywhere. Both compare keys with
+//   `record_key`, and search for texts with `spelling`.
 // - `expire` removes completed IDs by age.
 // - `steps` shows a message's steps, and removes those that the actions above make obsolete.
 // - `audit` records who did what.
@@ -59,6 +60,7 @@ mod overview;
 pub(crate) mod pause;
 mod progress;
 pub(crate) mod queues;
+mod record_key;
 pub(crate) mod redrive;
 pub(crate) mod replace;
 pub(crate) mod scope_names;

@@ -263,6 +263,19 @@ async fn other_events_need_no_user_id_but_a_sign_up_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn corrected_resend_of_a_malformed_sign_up_is_mailed() {
+    let Some(mut rig) = Rig::without_replicas("mail-once-corrected").await else { return };
+    rig.add_replica();
+    rig.publish([(0, json!({ "type": "user.signed_up", "user_id": 0, "mail": address(0) }).to_string())]);
+    rig.settle().await;
+    assert_eq!(rig.dead_letters("true").await, 1);
+    rig.sign_up(1, 0);
+    rig.settle().await;
+    rig.assert_one_mail_each();
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn first_start_mails_old_sign_ups_unless_the_group_has_an_offset_after_them() {
     let Some(mut rig) = Rig::without_replicas("mail-once-first-start").await else { return };
     let excluded = json!({ "type": "user.signed_up", "user_id": "excluded", "email": "old@example.com" });

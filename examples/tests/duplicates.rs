@@ -5,6 +5,8 @@
 use std::net::TcpStream;
 use std::process::Command;
 
+use einmal_services::certificates::Certificates;
+use einmal_services::postgres::{Cluster, Programs};
 use einmal_services::{Service, address_or_skip, free_port};
 use einmal_test_support::example::{Worker, program};
 use rdkafka::mocking::MockCluster;
@@ -66,6 +68,24 @@ async fn inbox_example_creates_its_table_and_writes_one_row() {
     let rows: Vec<(i64, i64)> = sqlx::query_as("TABLE ledger").fetch_all(&mut db).await.unwrap();
     assert_eq!(rows, [(7, 100)]);
     admin.execute(AssertSqlSafe(format!("DROP DATABASE {name} WITH (FORCE)"))).await.unwrap();
+}
+
+#[tokio::test]
+async fn inbox_example_encrypts_every_connection_if_the_server_offers_tls() {
+    let Some(_) = address_or_skip(Service::Postgres, "inbox_example_with_tls") else { return };
+    let (certificates, data) = (Certificates::new().unwrap(), einmal_services::server_folder().unwrap());
+    let [_, certificate, key] = certificates.server_files();
+    Programs::find().unwrap().chown_dir(key.as_ref()).unwrap();
+    let server = Cluster::make(data.path()).unwrap().unwrap();
+    std::fs::write(data.path().join("data/pg_hba.conf"), "hostssl all all 127.0.0.1/32 trust\n").unwrap();
+    server
+        .start(&["ssl=on", &format!("ssl_cert_file={certificate}"), &format!("ssl_key_file={key}")])
+        .unwrap();
+
+    let (kafka, folder) = (MockCluster::new(1).unwrap(), tempdir().unwrap());
+    let variables = [("KAFKA_BROKERS", &*kafka.bootstrap_servers()), ("DATABASE_URL", &server.address())];
+    send(program(env!("CARGO_BIN_EXE_kafka_sender")).envs(variables));
+    stop_after_duplicate(start(env!("CARGO_BIN_EXE_inbox"), &folder, &variables));
 }
 
 #[tokio::test]

@@ -71,6 +71,8 @@ pub async fn collect_dead_letters(
         .into());
     }
     let config = config.with_fetched_credentials().await.map_err(setup)?;
+    // Each dead letter is compared with the archive, which is then listed only once.
+    let operator = &operator.snapshot();
     let mut copied = Copied::default();
     for topic in config.topics() {
         let config = config.clone();

@@ -19,6 +19,7 @@ use crate::config::Names;
 use crate::error::CallError;
 use crate::pool::{Connections, Param};
 use crate::record::{fence_to_sql, micros};
+use crate::row_security;
 
 /// How long the health issue is reported. Data loss is a one-time event, so it is shown long enough for an alert to
 /// fire.
@@ -76,13 +77,14 @@ struct DetectorState {
 #[derive(Debug)]
 pub(crate) struct LossDetector {
     is_lost: String,
+    names: Names,
     health: HealthCell,
     state: Mutex<DetectorState>,
 }
 
 impl LossDetector {
     pub(crate) fn new(names: &Names, health: HealthCell) -> Self {
-        Self { is_lost: names.render(IS_LOST), health, state: Mutex::default() }
+        Self { is_lost: names.render(IS_LOST), names: names.clone(), health, state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, DetectorState> {
@@ -119,6 +121,14 @@ impl LossDetector {
                 break;
             }
         }
+        if lost.is_some()
+            && let Some(hidden) = row_security::finding(connections, &self.names).await?
+        {
+            // The outcomes stay for the next check, which clears this.
+            self.health.issue(IssueKind::PostgresRowSecurity).degrade(hidden.to_string());
+            return Ok(());
+        }
+        self.health.issue(IssueKind::PostgresRowSecurity).clear();
         let mut state = self.state();
         state.outcomes.retain(|outcome| !checked.contains(outcome));
         if let Some(key) = lost {

@@ -89,8 +89,9 @@ pub fn redacted_text(error: &DynError) -> Option<String> {
 /// Appends a likely cause if one of Einmal's statements after a handler was denied. They run in the handler's role, because
 /// switching back would cost every message a statement, and would give deferred triggers the privileges of the pool.
 pub(crate) fn with_role_remedy(error: StoreError) -> StoreError {
-    const REMEDY: &str = "if the handler has switched roles, end it with `RESET ROLE`, because Einmal writes to its own \
-        tables in the same transaction; otherwise, `einmal doctor` names the privilege that the connection lacks";
+    const REMEDY: &str = "if the handler has switched roles, end it with `SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE`, \
+        because Einmal writes to its own tables in the same transaction, and deferred triggers must not run in the pool's \
+        role; otherwise, `einmal doctor` names the privilege that the connection lacks";
     let text = error.to_string();
     // Only the text still has the SQLSTATE.
     match text.starts_with("PostgreSQL error 42501:") {

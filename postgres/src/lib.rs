@@ -125,6 +125,7 @@ mod pooler;
 mod purge;
 mod queue;
 mod record;
+mod row_security;
 mod schema;
 mod sequences;
 mod server;

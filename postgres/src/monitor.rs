@@ -47,6 +47,10 @@ const SERVER_STATE: &str =
 const DURABLE: &str = "meta records counts made barrier queue_meta queue_numbers queue_ready queue_delayed queue_aside \
     queue_waits queue_dead queue_notes queue_shards queue_counts";
 
+pub(crate) fn durable_objects(names: &Names) -> Vec<String> {
+    DURABLE.split(' ').map(|name| format!("{}{name}", names.prefix)).collect()
+}
+
 /// The result of [`SERVER_STATE`].
 #[derive(Debug, Default)]
 pub(crate) struct ServerState {
@@ -59,7 +63,7 @@ pub(crate) struct ServerState {
 
 impl ServerState {
     pub(crate) async fn read(connections: &Connections, names: &Names) -> Result<Self, CallError> {
-        let durable: Vec<_> = DURABLE.split(' ').map(|name| format!("{}{name}", names.prefix)).collect();
+        let durable = durable_objects(names);
         let params: [Param<'_>; 2] = [(&names.schema, Type::TEXT), (&durable, Type::TEXT_ARRAY)];
         let rows = connections.query(SERVER_STATE, &params).await?;
         Ok(rows.first().map_or_else(Self::default, |row| Self {

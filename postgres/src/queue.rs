@@ -12,6 +12,7 @@ mod erase;
 mod finish;
 mod hand_over;
 mod in_order;
+mod listing;
 mod pooled;
 mod rows;
 pub(crate) mod settle;
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use einmal::claim::{Fence, Record, SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
-    History, ListKind, Listed, MAX_BYTES, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName,
+    History, ListKind, Listed, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName,
     QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{DedupKey, StoreError, StoreErrorKind};
@@ -87,6 +88,7 @@ pub(crate) struct Statements {
     pooled: pooled::Statements,
     by_number: by_number::Statements,
     in_order: in_order::Statements,
+    listing: listing::Statements,
     accept: String,
     accept_new: String,
     claim: String,
@@ -104,7 +106,6 @@ pub(crate) struct Statements {
     stats: String,
     /// Present only if the configuration allows a read-only role.
     stats_read_only: Option<String>,
-    list: String,
     remove_dead_letters: String,
 }
 
@@ -121,6 +122,7 @@ impl Statements {
             pooled: pooled::Statements::new(names),
             by_number: by_number::Statements::new(names),
             in_order: in_order::Statements::new(names),
+            listing: listing::Statements::new(names),
             accept: accept::statement(names),
             accept_new: accept_new::statement(names),
             claim: claim::statement(names, config.durable_claims),
@@ -136,7 +138,6 @@ impl Statements {
             dead_letter: write("bury", 8),
             stats: names.render(&with_overdue(STATS)),
             stats_read_only: config.allow_read_only.then(|| names.render(&with_overdue(STATS_READ_ONLY))),
-            list: call("list", 4),
             remove_dead_letters: write("unbury", 3),
         }
     }
@@ -199,22 +200,6 @@ impl PostgresStore {
         }
         has_additive_privileges.store(true, Ordering::Relaxed);
         Ok(())
-    }
-
-    async fn list_rows(
-        &self,
-        queue: &QueueName,
-        kind: ListKind,
-        after: Option<Bytes>,
-        limit: usize,
-    ) -> Result<Vec<Row>> {
-        let params: [Param<'_>; 4] = [
-            (&queue.as_str(), Type::TEXT),
-            (&rows::start(kind, after.as_deref())?, Type::INT8_ARRAY),
-            (&clamp_limit(limit.max(1)), Type::INT8),
-            (&clamp_limit(MAX_BYTES), Type::INT8),
-        ];
-        self.query_queue(&self.inner.queue.list, &params).await
     }
 
     /// Adds queue entries to your own transaction, for a program that only produces messages. The entries are stored
@@ -434,7 +419,7 @@ impl QueueStore for PostgresStore {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<Page> {
-        rows::page(&self.list_rows(queue, kind, after, limit).await?).ok_or_else(unexpected_response)
+        listing::page(self, queue, kind, after, limit).await
     }
 
     async fn list_waiting(
@@ -443,8 +428,7 @@ impl QueueStore for PostgresStore {
         after: Option<Bytes>,
         limit: usize,
     ) -> Result<(Page, Vec<Duration>)> {
-        let rows = self.list_rows(queue, ListKind::Waiting, after, limit).await?;
-        rows::waiting_page(&rows).ok_or_else(unexpected_response)
+        listing::waiting(self, queue, after, limit).await
     }
 
     async fn dead_letter_numbers(&self, queue: &QueueName, from: u64) -> Result<Vec<u64>> {

@@ -5,14 +5,15 @@ mod busy_table;
 pub(crate) mod fill_factor;
 pub(crate) mod probe;
 
-use einmal::StoreError;
 use einmal::store::queue::MAX_RUN;
+use einmal::{StoreError, StoreErrorKind};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, IsolationLevel, Transaction};
 
 use crate::config::PostgresConfig;
-use crate::error::{CallError, classify};
+use crate::error::{CallError, Cause, classify};
 use crate::pool::Connections;
+use crate::row_security;
 
 /// The key of the advisory lock that serializes migrations.
 const MIGRATION_LOCK: &str = "hashtext('einmal migrations')";
@@ -161,7 +162,10 @@ pub(crate) async fn apply_migrations(config: &PostgresConfig) -> Result<(), Call
                 .query_typed(&format!("SELECT version FROM {meta}"), &[])
                 .await
                 .map_err(classify)?;
-            row.first().and_then(|row| row.try_get(0).ok()).unwrap_or(0)
+            row.first().and_then(|row| row.try_get(0).ok()).ok_or_else(|| {
+                let problem = row_security::missing_version(&config.names, table).to_string();
+                CallError::new(StoreErrorKind::Misuse, Cause::Refused, problem)
+            })?
         };
         for step in steps.iter().filter(|step| step.version > applied_version) {
             run(&step.sql).await?;

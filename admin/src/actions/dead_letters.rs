@@ -2,7 +2,8 @@
 //! that the user confirmed. If the selection has changed since the confirmation page, nothing is done.
 
 use einmal::__private::{
-    describe_overtaken, describe_release_by_archive, find_in_flight, old_keys, parked_again,
+    describe_held_by_redrive, describe_overlapping_redrives, describe_overtaken, describe_release_by_archive,
+    find_in_flight, old_keys, parked_again,
 };
 use einmal::operator::{Estimate, Filter, Preview, RedriveOptions, Selection};
 use maud::{Html, html};
@@ -117,8 +118,10 @@ impl ActionRequest {
                 let estimate = context.operator().estimate(&selection, &options).await?;
                 fields = redrive_fields(&options, &estimate.preview);
                 let overtaken = describe_overtaken(context.operator(), &selection).await?;
+                let held = describe_held_by_redrive(context.operator(), &selection).await?;
                 html! {
                     (redrive_effect(&estimate, &options))
+                    @if let Some(held) = held { p #held { (held) } }
                     @if let Some(overtaken) = overtaken { p.notice.warn { (overtaken) } }
                     (warnings)
                 }
@@ -145,6 +148,10 @@ impl ActionRequest {
             DeadLetterAction::Delete => {
                 html! {
                     p.notice.bad { "The dead letters, their payloads and their steps are deleted permanently. This cannot be undone." }
+                    p {
+                        "If a broker's dead-letter queue has copies, run " code { "einmal collect" }
+                        " first, or it will import them later."
+                    }
                     p {
                         "Their errors can remain in records and logs. To remove a customer's data, run "
                         code { "einmal erase" } "."
@@ -219,12 +226,14 @@ async fn perform(context: RequestContext) -> PageResult {
     Ok(redirect_with_counts(&list, action.name_and_label().0, counts))
 }
 
-/// Renders warnings about a selection that has several causes, or whose workers are paused.
+/// Renders warnings about a selection that has several causes, whose workers are paused, or whose queue has a redrive.
 async fn redrive_warnings(context: &RequestContext, selection: &Selection) -> Result<Html, Problem> {
     let groups = selection.groups();
     let mut pauses = context.operator().pauses().await?;
     pauses.retain(|pause| groups.iter().any(|group| pause.holds_queue(&group.example.queue)));
+    let overlapping = describe_overlapping_redrives(context.operator(), selection).await?;
     Ok(html! {
+        @for warning in overlapping { p.notice.warn { (long_text(warning)) } }
         @if groups.len() > 1 {
             p.notice.warn {
                 "These dead letters belong to different groups. Unless every cause is fixed, go back and redrive one group."

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use einmal::__private::{
-    decide_with_rerun, describe_release_by_entry, entry_of, is_cancelled, parse_duration, supports_reruns,
-    with_warnings,
+    decide_with_rerun, describe_decision, describe_release_by_entry, entry_of, is_cancelled, parse_duration,
+    refusal_to_release, supports_reruns, with_warnings,
 };
 use einmal::DedupKey;
-use einmal::operator::{Decided, Decision, Key};
+use einmal::operator::{Decided, Decision, Key, KeyHistory, StoredMessage};
 use einmal::store::State;
 use maud::{Html, html};
 
@@ -42,21 +42,30 @@ struct Request {
     key: DedupKey,
     /// The key's current record, if the store has one.
     record: Option<Key>,
+    /// Where its message waits, if it is in the store.
+    stored: Option<StoredMessage>,
 }
 
 /// Renders the actions for a key. They are collapsed, because an operator usually wants a redrive instead. Release and
 /// Fail are omitted if the key is completed or failed, or has no record.
-pub(crate) fn card(key: &DedupKey, record: Option<&Key>) -> Html {
-    let has_ended = record.is_none_or(|record| matches!(record.state, State::Completed | State::Failed));
+pub(crate) fn card(key: &DedupKey, history: &KeyHistory) -> Html {
+    let has_ended =
+        history.key.as_ref().is_none_or(|record| matches!(record.state, State::Completed | State::Failed));
+    let is_stored = history.stored.is_some();
+    let refusal = refusal_to_release(history);
     html! {
         details.card #advanced {
             summary { "Advanced: change how the next delivery is handled" }
-            p { "None of these actions runs the message. They apply only if it is delivered again." }
+            @if is_stored { p { "This message waits in the store, so these actions need no other delivery." } }
+            @else { p { "None of these actions runs the message. They apply only if it is delivered again." } }
             dl.facts {
-                @for action in ACTIONS {
-                    @if !has_ended || is_rerun(action.decision) {
-                        dt { a.button id=(action.decision.name()) href=(link(key, action.decision)) { (action.label) "…" } }
-                        dd { (action.decision.effect()) }
+                @for Action { decision, label } in ACTIONS {
+                    @if let Some(reason) = refusal.as_ref().filter(|_| decision == Decision::Release) {
+                        dt { (label) }
+                        dd { "This is not possible: " (long_text(reason)) "." }
+                    } @else if !has_ended || is_rerun(decision) {
+                        dt { a.button id=(decision.name()) href=(link(key, decision)) { (label) "…" } }
+                        dd { (describe_decision(decision, is_stored)) }
                     }
                 }
             }
@@ -86,6 +95,10 @@ fn no_record() -> Problem {
     Problem::missing("The store has no record of this message. Nothing was done.")
 }
 
+fn refused(reason: &str) -> Problem {
+    Problem::new(StatusCode::CONFLICT, "Refused", format!("Nothing was changed: {reason}."))
+}
+
 async fn read_request(context: &RequestContext) -> Result<Request, Problem> {
     let name = context.query.get("action");
     let action = ACTIONS.into_iter().find(|action| name == Some(action.decision.name()));
@@ -95,7 +108,15 @@ async fn read_request(context: &RequestContext) -> Result<Request, Problem> {
     if record.is_none() && !is_rerun(action.decision) {
         return Err(no_record());
     }
-    Ok(Request { action, key, record })
+    let mut stored = None;
+    if record.as_ref().is_some_and(|record| record.ended_at.is_none()) {
+        let history = Box::pin(context.operator().history(&key)).await?;
+        if let Some(reason) = refusal_to_release(&history).filter(|_| action.decision == Decision::Release) {
+            return Err(refused(&reason));
+        }
+        stored = history.stored;
+    }
+    Ok(Request { action, key, record, stored })
 }
 
 /// Returns the form's text for how long a forced run stays possible.
@@ -110,10 +131,10 @@ fn force_window(context: &RequestContext) -> Result<Duration, Problem> {
     }
 }
 
-/// Says how many held messages run when `key` is failed, if it waits in the store.
-async fn describe_release(context: &RequestContext, key: &DedupKey) -> Result<Option<String>, Problem> {
-    let Some(stored) = Box::pin(context.operator().history(key)).await?.stored else { return Ok(None) };
-    let Some(entry) = entry_of(&stored) else { return Ok(None) };
+/// Says how many held messages run when a message is failed, if it waits in the store.
+async fn describe_release(context: &RequestContext, request: &Request) -> Result<Option<String>, Problem> {
+    let Some(stored) = &request.stored else { return Ok(None) };
+    let Some(entry) = entry_of(stored) else { return Ok(None) };
     Ok(Some(describe_release_by_entry(context.operator(), &stored.queue, &entry.handle).await?))
 }
 
@@ -124,9 +145,9 @@ async fn confirmation(context: &RequestContext, request: &Request) -> PageResult
     let state = record.map(|record| record.state);
     let steps = context.operator().steps(key).await?;
     let suggests_redrive = state == Some(State::Failed) && !record.is_some_and(is_cancelled);
-    let release = if decision == Decision::Fail { describe_release(context, key).await? } else { None };
+    let release = if decision == Decision::Fail { describe_release(context, request).await? } else { None };
     let effect = html! {
-        p.notice.warn { (decision.effect()) }
+        p.notice.warn { (describe_decision(decision, request.stored.is_some())) }
         @if let Some(release) = release { p { (release) } }
         @if let Some(effect) = decision.effect_on_steps(state, &steps) {
             p.notice.warn { (long_text(effect)) }
@@ -191,17 +212,16 @@ pub(crate) async fn execute(context: RequestContext) -> PageResult {
     let warnings: Vec<String> = receiver.try_iter().collect();
 
     let notice = match decided {
-        Decided::Done => decision.name(),
+        Decided::Done => match decision {
+            Decision::Release if request.stored.is_some() => "run-now",
+            Decision::Fail if request.stored.is_some() => "dead-letter",
+            Decision::Force(_) if request.stored.is_some() => "force-stored",
+            _ => decision.name(),
+        },
         Decided::Absent if !is_rerun(decision) => return Err(no_record()),
         Decided::Absent if !is_rerun_requested => return Err(no_rerun_requested(&warnings)),
         Decided::Absent => "rerun",
-        Decided::Refused(reason) => {
-            return Err(Problem::new(
-                StatusCode::CONFLICT,
-                "Refused",
-                format!("Nothing was changed: {reason}."),
-            ));
-        }
+        Decided::Refused(reason) => return Err(refused(reason)),
     };
     if warnings.is_empty() {
         return Ok(redirect_with_notice("message", Params::for_key(&request.key), notice));

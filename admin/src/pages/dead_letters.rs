@@ -2,9 +2,9 @@
 
 pub(crate) mod groups;
 
-use einmal::__private::without_payloads;
-use einmal::Timestamp;
-use einmal::operator::{DeadLetterInfo, error_heading};
+use einmal::__private::{count_held_by_group, without_payloads};
+use einmal::operator::{Actor, DeadLetterInfo, error_heading};
+use einmal::{Delivery, Timestamp};
 use maud::{Html, html};
 
 pub(crate) use self::groups::{group_link, group_title};
@@ -13,7 +13,7 @@ use crate::components::{Pager, badge, cell, hidden_fields, table, with_progress}
 use crate::context::{PageResult, RequestContext};
 use crate::filter;
 use crate::params::Params;
-use crate::text::{date, number, reason_label, relative_time, short_text};
+use crate::text::{count, date, number, reason_label, relative_time, short_text};
 
 const PAGE_SIZE: usize = 50;
 const GROUPS_PER_PAGE: usize = 20;
@@ -23,17 +23,23 @@ const MAX_SPLIT_GROUPS: usize = 1000;
 pub(crate) const EXCERPT_SIZE: usize = 20;
 
 pub(crate) async fn show(context: RequestContext) -> PageResult {
-    let result = with_progress(context.clone(), render).await;
+    let result = with_progress(context.clone(), |context| render(context, false)).await;
     result.or_else(|problem| context.form_with_error(problem, "letters", &filter::form(&context, true)))
 }
 
-async fn render(context: RequestContext) -> PageResult {
+/// Shows the same page with the record keys. As with a payload, that is a POST, because it writes to the audit log.
+pub(crate) async fn reveal_record_keys(context: RequestContext) -> PageResult {
+    context.require_payload_access()?;
+    Box::pin(render(context, true)).await
+}
+
+async fn render(context: RequestContext, shows_record_keys: bool) -> PageResult {
     let context = filter::trim_id(filter::normalize(context).await?).await?;
     let filter = filter::read(&context)?;
     let params = filter::params(&context.query);
     let pager = Pager::read(&context.query, "page", PAGE_SIZE)?;
     let group_pager = Pager::read(&context.query, "group_page", GROUPS_PER_PAGE)?;
-    let operator = without_payloads(&filter::operator(&context)?);
+    let operator = without_payloads(&filter::operator(&context)?).snapshot();
     let mut page = operator.dead_letter_page(&filter, pager.offset(usize::MAX), PAGE_SIZE).await?;
     if page.dead_letters.is_empty() && page.total > 0 {
         page = operator.dead_letter_page(&filter, pager.offset(page.total), PAGE_SIZE).await?;
@@ -44,6 +50,14 @@ async fn render(context: RequestContext) -> PageResult {
     }
     let paging = params.clone().with("split", split.unwrap_or_default());
     let groups = page.groups;
+    let held = Box::pin(count_held_by_group(&operator, &filter)).await?;
+    let held_by = |id: Option<&String>| id.and_then(|id| held.get(id)).copied().unwrap_or_default();
+    if shows_record_keys {
+        let what = format!("record keys of {}", count(page.dead_letters.len() as u64, "dead letter"));
+        operator.record(&Actor::new(&context.access.who, ""), "look", what, None).await?;
+    }
+    let has_record_keys = page.dead_letters.iter().any(|dead_letter| record_key(dead_letter).is_some());
+    let this_page = paging.clone().with("page", context.query.get("page").unwrap_or_default());
     let total = page.total as u64;
 
     let is_narrowed = params.pairs().iter().any(|(name, _)| name != "archived");
@@ -77,7 +91,7 @@ async fn render(context: RequestContext) -> PageResult {
                     @if !filter.archived { " Run einmal collect to import dead letters that exist only in a broker." }
                 }
             }
-            @for group in group_pager.slice(&groups) { (groups::row(&context, group, groups.len() == 1)) }
+            @for group in group_pager.slice(&groups) { (groups::row(&context, group, groups.len() == 1, held_by(group.id.as_ref()))) }
             (group_pager.links(groups.len(), &paging, "letters", "groups"))
         }
         @if !page.dead_letters.is_empty() {
@@ -92,7 +106,13 @@ async fn render(context: RequestContext) -> PageResult {
                     }
                 }
                 @if context.can_operate() { (selection_controls(&params)) }
-                (list(&page.dead_letters, context.operator().now(), context.can_operate()))
+                (list(&page.dead_letters, context.operator().now(), context.can_operate(), shows_record_keys))
+                @if context.access.payloads && has_record_keys && !shows_record_keys {
+                    .row {
+                        button #record-keys formmethod="post" formaction={ (this_page.link("record-keys")) "#letters" } { "Show record keys" }
+                        span.quiet { "Viewing them is recorded in the audit log." }
+                    }
+                }
                 (pager.links(page.total, &paging, "letters", "letters"))
             }
         }
@@ -119,7 +139,7 @@ fn selection_controls(params: &Params) -> Html {
 /// Lists the first of a message ID's dead letters. If there are more, it links to the lists that `params` selects.
 pub(crate) fn excerpt(dead_letters: &[DeadLetterInfo], params: &Params, now: Timestamp) -> Html {
     html! {
-        (list(dead_letters.get(..EXCERPT_SIZE).unwrap_or(dead_letters), now, false))
+        (list(dead_letters.get(..EXCERPT_SIZE).unwrap_or(dead_letters), now, false, false))
         @if dead_letters.len() > EXCERPT_SIZE {
             p.buttons {
                 a.button href=(params.link("letters")) { "View all" }
@@ -129,7 +149,16 @@ pub(crate) fn excerpt(dead_letters: &[DeadLetterInfo], params: &Params, now: Tim
     }
 }
 
-fn list(dead_letters: &[DeadLetterInfo], now: Timestamp, has_check_boxes: bool) -> Html {
+fn record_key(dead_letter: &DeadLetterInfo) -> Option<&[u8]> {
+    dead_letter.delivery.as_ref().and_then(Delivery::key).map(|key| &**key)
+}
+
+fn list(
+    dead_letters: &[DeadLetterInfo],
+    now: Timestamp,
+    has_check_boxes: bool,
+    shows_record_keys: bool,
+) -> Html {
     let rows = dead_letters.iter().map(|dead_letter| {
         [
             html! {
@@ -137,6 +166,9 @@ fn list(dead_letters: &[DeadLetterInfo], now: Timestamp, has_check_boxes: bool) 
                     label.pick { input type="checkbox" name="pick" value=(dead_letter.id); (link_to(dead_letter)) }
                 } @else {
                     (link_to(dead_letter)) @if dead_letter.is_archived { " " (badge("", "archived")) }
+                }
+                @if let Some(key) = record_key(dead_letter).filter(|_| shows_record_keys) {
+                    small { "Record key " span.id { (short_text(key)) } }
                 }
             },
             short_text(&*error_heading(dead_letter.error.as_deref().unwrap_or(reason_label(&dead_letter.reason)))),

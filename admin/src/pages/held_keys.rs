@@ -1,8 +1,8 @@
 //! Renders an ordering key that is held: the message or dead letter that holds it, and the messages behind that.
 
-use einmal::__private::{HeldKey, find_held_by};
-use einmal::operator::{DeadLetterInfo, DeadLetterKind, QueueEntry, error_heading};
-use einmal::{DedupKey, MessageId, Scope, Timestamp};
+use einmal::__private::{HeldKey, find_held_by, holder_key};
+use einmal::operator::{DeadLetterInfo, QueueEntry, error_heading};
+use einmal::{DedupKey, Timestamp};
 use maud::{Html, html};
 
 use super::queue;
@@ -57,20 +57,6 @@ pub(super) async fn held_by_dead_letter(
     match holder_key(dead_letter) {
         Some(key) => held_by_message(context, &dead_letter.queue, &key).await,
         None => Ok(html! {}),
-    }
-}
-
-/// Returns the key under which `dead_letter` could hold messages.
-fn holder_key(dead_letter: &DeadLetterInfo) -> Option<DedupKey> {
-    if dead_letter.is_archived {
-        return None;
-    }
-    match &dead_letter.key {
-        // A conflict has the key of another message.
-        Some(key) => (dead_letter.kind == DeadLetterKind::Operation).then(|| key.clone()),
-        None => {
-            Some(DedupKey::new(Scope::stored(&dead_letter.scope)?, MessageId::new(&dead_letter.id).ok()?))
-        }
     }
 }
 

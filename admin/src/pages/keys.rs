@@ -1,13 +1,14 @@
 //! The page that lists messages by the state of their keys.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use einmal::__private::is_cancelled;
-use einmal::Timestamp;
+use einmal::__private::{find_holders, is_cancelled, waits_in_store};
 use einmal::operator::{Key, error_heading};
 use einmal::store::{RecordQuery, State};
+use einmal::{DedupKey, Timestamp};
 use maud::{Html, html};
 
 use crate::components::{badge, cell, field, message_link, table};
@@ -36,6 +37,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let (state, ..) = state.ok_or_else(|| Problem::invalid("There is no such state."))?;
     let query = RecordQuery { scope: context.scope()?, state: Some(*state), ..RecordQuery::default() };
     let (keys, next_page_link) = search_keys(&context, query, "keys", context.operator().now()).await?;
+    let holders = find_holders(context.operator(), &keys).await?;
     let body = html! {
         h1 { "Messages" }
         p.quiet { "Einmal records the state of each message ID, which is how it recognizes duplicates." }
@@ -52,7 +54,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Apply" } }
             }
-            (list(&keys, if next_page_link.is_some() { "No matches yet." } else { "No message is in this state." }))
+            (list(&keys, &holders, if next_page_link.is_some() { "No matches yet." } else { "No message is in this state." }))
             (page_links(&context, "keys", next_page_link.as_deref(), keys.len()))
         }
     };
@@ -116,6 +118,11 @@ pub(crate) const fn explain_state(state: State) -> &'static str {
     }
 }
 
+/// Such a record does not say when its message runs, because its queue decides that.
+pub(crate) fn is_due_in_store(key: &Key) -> bool {
+    waits_in_store(key) && key.not_before <= Some(key.now)
+}
+
 /// The store records a cancelled job as failed, although nothing went wrong.
 pub(crate) fn state_of(key: &Key) -> Html {
     if is_cancelled(key) { badge("", "cancelled") } else { state(key.state) }
@@ -125,14 +132,17 @@ fn state(state: State) -> Html {
     html! { @for (_, _, text, tone) in STATES.iter().filter(|(known, ..)| *known == state) { (badge(tone, text)) } }
 }
 
-pub(crate) fn list(keys: &[Key], if_empty: &str) -> Html {
+/// `holders` has the holder of each key that is held.
+pub(crate) fn list(keys: &[Key], holders: &HashMap<DedupKey, DedupKey>, if_empty: &str) -> Html {
     let rows = keys.iter().map(|key| {
         let details = html! {
             @if let Some(owner) = &key.owner { "worker " span.id { (short_text(owner)) } }
             @if let Some(until) = key.lease_until {
                 @if until > key.now { ", lock expires " } @else { ", lock expired " } (relative_time(until, key.now))
             }
-            @if let Some(from) = key.not_before {
+            @if let Some(holder) = holders.get(&key.key) { (super::queue::held_by(holder)) }
+            @else if is_due_in_store(key) { "waits in the store" }
+            @else if let Some(from) = key.not_before {
                 "may run again " @if from > key.now { (relative_time(from, key.now)) } @else { "now" }
             }
             @if !is_cancelled(key) {

@@ -8,7 +8,7 @@ use einmal::operator::{
 use einmal::store::State;
 use maud::{Html, html};
 
-use super::{audit, content, dead_letter, dead_letters, held_keys, keys, queue};
+use super::{audit, content, dead_letter, dead_letters, held_keys, keys, queue, search};
 use crate::actions::decide;
 use crate::components::{cell, facts, table, with_progress};
 use crate::context::{PageResult, RequestContext};
@@ -73,8 +73,9 @@ async fn render(context: RequestContext) -> PageResult {
                         code { "einmal get --all-scopes" } " reads all of it."
                     }
                     @else {
-                        "It never arrived, was forgotten, or its retention has expired. "
-                        "An ordering key has no record, and Find shows it only while it is held."
+                        "If this is a message's ID, that message never arrived, was forgotten, or its retention has expired. "
+                        @if context.access.payloads { "An ordering key has no record, and Find shows it only while it is held." }
+                        @else { (search::keys_not_searched()) }
                     }
                 },
             }
@@ -104,7 +105,7 @@ async fn render(context: RequestContext) -> PageResult {
             }
         }
         (redrives_card(&redrives, now))
-        @if context.can_operate() && !is_outgoing { (decide::card(&key, history.key.as_ref())) }
+        @if context.can_operate() && !is_outgoing { (decide::card(&key, &history)) }
     };
     Ok(context.page("Message", "keys", &body))
 }
@@ -217,7 +218,7 @@ pub(crate) fn key_details(key: &Key) -> Html {
         ("Error", error.map(|error| long_text(&*error_heading(error)))),
         ("Worker", key.owner.as_ref().map(short_text)),
         ("Locked until", time(key.lease_until)),
-        ("May run again", time(key.not_before)),
+        ("May run again", time(key.not_before.filter(|_| !keys::is_due_in_store(key)))),
         ("Failed attempts", if_any(key.counters.failures)),
         ("Interruptions", if_any(key.counters.interruptions)),
         ("Crashes", if_any(key.counters.crashes)),

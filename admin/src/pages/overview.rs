@@ -5,17 +5,18 @@ mod activity;
 mod alerts;
 pub(crate) mod endpoints;
 mod errors;
+mod last_redrive;
 mod retries;
 mod workers;
 
 use std::time::Duration;
 
 use einmal::__private::sample_all_retries;
-use einmal::operator::{OperatorError, Overview, Period, Report};
+use einmal::operator::{OperatorError, Overview, Period, Queue, Report};
 use maud::{Html, html};
 use tokio::time::timeout;
 
-use super::queues::dead_letter_count;
+use super::queues::{dead_letter_count, may_have_holders, message_count};
 use super::redrives;
 use crate::chart::TimeAxis;
 use crate::context::{PageResult, RequestContext};
@@ -37,7 +38,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let limit = if query.get("wait").is_some() { REFRESH_TIMEOUT } else { LOAD_TIMEOUT };
     // Read redrives first, so that the counts no longer include the dead letters of a redrive that is shown as done.
     let redrives = operator.redrives().await?;
-    let (overview, pauses, status, retrying, groups, history, projection) = tokio::join!(
+    let (overview, pauses, status, retrying, groups, history, projection, failed_since) = tokio::join!(
         operator.overview(),
         operator.pauses(),
         timeout(limit, operator.worker_status()),
@@ -45,13 +46,20 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         timeout(limit, Box::pin(errors::read(operator, axis))),
         timeout(limit, operator.activity(period)),
         timeout(limit, operator.projection()),
+        timeout(limit, Box::pin(last_redrive::failed_since(operator, &redrives))),
     );
     let overview = overview?;
     let pauses = pauses?;
     let paused = super::queues::paused(operator, &overview.queues, &pauses).await?;
     let status = status.ok();
     let retrying = retrying.ok();
-    let has_no_retries = matches!(&retrying, Some(Ok(queues)) if queues.is_empty());
+    let known_retries = retrying.as_ref().and_then(|retrying| retrying.as_deref().ok());
+    let has_no_retries = known_retries.is_some_and(|all| all.iter().all(|queue| queue.groups.is_empty()));
+    let queued = |queue: &Queue| match known_retries {
+        Some(all) => Some(message_count(queue, all)),
+        None => (!may_have_holders(queue)).then_some(queue.waiting),
+    };
+    let failed_since = failed_since.ok().and_then(Result::ok);
     let groups = groups.ok();
     let projection = projection.ok().and_then(Result::ok).flatten();
     let known_status = status.as_ref().and_then(|status| status.as_ref().ok());
@@ -64,7 +72,9 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
         #live {
             (redrives::in_progress(&context, &redrives, &pauses))
             #alerts {
-                (alerts::last_redrive(&redrives, operator.now()))
+                (last_redrive::alert(&redrives, operator.now(), failed_since, |name| {
+                    overview.queues.iter().find(|queue| queue.name == name).and_then(queued)
+                }))
                 (alerts::pauses(&context, &pauses, &redrives, known_status))
                 @if let Some(status) = known_status { (alerts::workers(status, operator.now())) }
                 @if let Some(projection) = projection.as_ref().filter(|projection| !projection.fits()) {
@@ -74,7 +84,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 }
                 (alerts::queues(&overview.queues, &paused))
             }
-            (figures(&overview, reports))
+            (figures(&overview, reports, overview.queues.iter().map(queued).sum()))
             section.card #workers {
                 h2 { "Workers" }
                 (section(&context, &status, |status| workers::render(&context, status, &pauses, &overview.queues)))
@@ -117,12 +127,12 @@ fn section<T>(context: &RequestContext, data: &Loaded<T>, render: impl FnOnce(&T
     }
 }
 
-/// Renders the row of key figures.
-fn figures(overview: &Overview, reports: Option<&[Report]>) -> Html {
+/// Renders the row of key figures. `queued` is `None` until it is known.
+fn figures(overview: &Overview, reports: Option<&[Report]>, queued: Option<u64>) -> Html {
     let from_reports = |text: fn(&[Report]) -> String| reports.map_or_else(|| "…".to_owned(), text);
     let queues = &overview.queues;
     let dead: u64 = queues.iter().map(dead_letter_count).sum();
-    let waiting = number(queues.iter().map(|queue| queue.waiting).sum::<u64>());
+    let waiting = queued.map_or_else(|| "…".to_owned(), number);
     let oldest = queues.iter().filter_map(|queue| queue.oldest_seconds).reduce(f64::max);
     let oldest = oldest.map(|_| format!("longest wait: {}", format_seconds(oldest)));
     let all = [

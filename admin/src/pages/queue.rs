@@ -3,9 +3,9 @@
 pub(super) mod retries;
 
 use axum::response::{IntoResponse, Redirect};
-use einmal::__private::{find_scope, holding_dead_letter_key, is_destination};
+use einmal::__private::{find_scope, held_by_key, holding_dead_letter_key, is_destination};
 use einmal::operator::{EntryState, Operator, QueueEntry, error_heading};
-use einmal::{Scope, Timestamp};
+use einmal::{DedupKey, Scope, Timestamp};
 use maud::{Html, html};
 
 use crate::actions::dead_letters::DeadLetterAction;
@@ -132,9 +132,13 @@ pub(crate) fn state(entry: &QueueEntry, now: Timestamp) -> Html {
         (badge(tone, entry.state.as_str()))
         @if entry.cancel_requested { " " (badge("warn", "asked to stop")) }
         @if entry.dead_letter_pending { " " (badge("warn", "dead letter pending")) }
-        @if let Some(first) = &entry.held_by { " " span.quiet { "held by " (short_text(first)) } }
+        @if let Some(holder) = held_by_key(entry) { " " (held_by(holder)) }
         @else if let Some(time) = time { " " span.quiet { (time) } }
     }
+}
+
+pub(crate) fn held_by(holder: &DedupKey) -> Html {
+    html! { span.quiet { "held by " (message_link(holder)) } }
 }
 
 pub(crate) fn buttons(query: &Params, entry: &QueueEntry) -> Html {

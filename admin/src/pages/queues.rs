@@ -1,7 +1,7 @@
 //! The page that lists the queues in the store: jobs, outbox destinations, and the waiting messages of consumers.
 
-use einmal::__private::is_destination;
-use einmal::operator::{Operator, Pause, Queue};
+use einmal::__private::{is_destination, sample_all_retries};
+use einmal::operator::{Operator, Pause, Queue, Retries};
 use maud::{Html, html};
 
 use crate::components::{badge, cell, table};
@@ -12,6 +12,17 @@ use crate::text::{format_seconds, number, short_text};
 
 pub(crate) fn dead_letter_count(queue: &Queue) -> u64 {
     queue.dead_letters.values().sum()
+}
+
+/// Returns whether the store may count some dead letters of `queue` among its waiting messages.
+pub(crate) fn may_have_holders(queue: &Queue) -> bool {
+    queue.waiting > 0 && !queue.dead_letters.is_empty()
+}
+
+/// Counts the messages of `queue`, without the dead letters that hold their keys.
+pub(crate) fn message_count(queue: &Queue, all_retries: &[Retries]) -> u64 {
+    let retries = all_retries.iter().find(|retries| retries.counts.queue == queue.name);
+    queue.waiting.saturating_sub(retries.map_or(0, |retries| retries.counts.holding))
 }
 
 /// Returns the names of the queues that a pause stops. A relay ignores a pause.
@@ -55,6 +66,10 @@ pub(crate) fn is_unattended(queue: &Queue, paused: &[&str]) -> bool {
 pub(crate) async fn show(context: RequestContext) -> PageResult {
     let (overview, pauses) = tokio::try_join!(context.operator().overview(), context.operator().pauses())?;
     let paused = paused(context.operator(), &overview.queues, &pauses).await?;
+    let retries = match overview.queues.iter().any(may_have_holders) {
+        true => Box::pin(sample_all_retries(context.operator())).await?,
+        false => Vec::new(),
+    };
     let rows = overview.queues.iter().map(|queue| {
         [
             html! { a href=(Params::new("queue", &queue.name).link("queue")) { (short_text(&queue.name)) } },
@@ -64,7 +79,7 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
                 @else if queue.is_held { (badge("good", "active")) }
                 @else { (badge("", "idle")) }
             },
-            cell(number(queue.waiting)),
+            cell(number(message_count(queue, &retries))),
             cell(format_seconds(queue.oldest_seconds)),
             cell(number(dead_letter_count(queue))),
         ]

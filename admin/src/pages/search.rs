@@ -1,9 +1,9 @@
 //! The search page, which finds a message by its ID, or what holds an ordering key, in one scope or in all scopes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use axum::response::{IntoResponse, Redirect, Response};
-use einmal::__private::{HeldKey, WaitingMessages, find_held_keys, find_waiting};
+use einmal::__private::{HeldKey, WaitingMessages, find_held_keys, find_holders, find_waiting};
 use einmal::operator::{DeadLetterInfo, Filter, Key};
 use einmal::store::RecordQuery;
 use einmal::{DedupKey, MessageId};
@@ -22,6 +22,8 @@ const MAX_DEAD_LETTERS: usize = dead_letters::EXCERPT_SIZE + 1;
 /// What a search in all scopes has found.
 struct Findings {
     records: Vec<Key>,
+    /// The holders of those records that are held.
+    holders: HashMap<DedupKey, DedupKey>,
     /// The link that continues the search for records, if it is incomplete.
     next_page_link: Option<String>,
     dead_letters: Vec<DeadLetterInfo>,
@@ -116,7 +118,8 @@ async fn search_all_scopes(context: &RequestContext, id: &MessageId) -> Result<F
         WaitingMessages::default()
     };
     waiting.found.retain(|(key, _)| records.iter().all(|record| record.key != *key));
-    Ok(Findings { records, next_page_link, dead_letters, waiting })
+    let holders = find_holders(operator, &records).await?;
+    Ok(Findings { records, holders, next_page_link, dead_letters, waiting })
 }
 
 impl Findings {
@@ -169,17 +172,19 @@ fn explain_ordering_key(context: &RequestContext) -> Html {
             @if context.access.payloads {
                 "If this is an ordering key, nothing was found that holds it. "
                 a href=(dead_letters) { "Search the dead letters for this key" }
-            } @else {
-                "Ordering keys were not searched, because that needs the permission to view payloads. "
-                code { "einmal serve --show-payloads" } " gives it."
-            }
+            } @else { (keys_not_searched()) }
         }
     }
 }
 
+pub(super) fn keys_not_searched() -> Html {
+    html! {
+        "Ordering keys were not searched, because that needs the permission to view payloads. "
+        code { "einmal serve --show-payloads" } " gives it."
+    }
+}
+
 fn results(context: &RequestContext, findings: &Findings, held: &[HeldKey]) -> Html {
-    let if_empty =
-        if held.is_empty() { findings.explain_no_records() } else { "No record with this ID was found." };
     html! {
         h1 { "Search" }
         @for key in held { (held_keys::search_result(context, key)) }
@@ -203,7 +208,9 @@ fn results(context: &RequestContext, findings: &Findings, held: &[HeldKey]) -> H
                 (field(&context.query, "scope", "Scope", "all"))
                 p.buttons { button { "Find" } }
             }
-            (keys::list(&findings.records, if_empty))
+            @if held.is_empty() || !findings.records.is_empty() {
+                (keys::list(&findings.records, &findings.holders, findings.explain_no_records()))
+            }
             @if held.is_empty() && findings.is_empty() { (explain_ordering_key(context)) }
             (keys::page_links(context, "search", findings.next_page_link.as_deref(), findings.records.len()))
         }

@@ -47,7 +47,9 @@ impl PartHealth {
     }
 
     fn lets_requests_in(&self, health: &Health) -> bool {
-        if health.ready {
+        // A full outbox stops the consumers of a new process too, and says nothing about their addresses.
+        let waits_only_for_outbox = || self.cell.readiness_issues() == [IssueKind::FullOutbox.name()];
+        if health.ready || self.role == Role::Consumer && health.live && waits_only_for_outbox() {
             self.was_ready.store(true, Ordering::Relaxed);
             return true;
         }

@@ -228,7 +228,11 @@ impl Running {
         let mut errors = FirstError::default();
         let started = Instant::now();
         failure.into_iter().for_each(|error| errors.report(error));
-        tracing::info!(timeout = ?deadline.timeout, "shutting down: running handlers may finish");
+        tracing::info!(
+            drain = ?deadline.drain(),
+            timeout = ?deadline.timeout,
+            "shutting down: running handlers may finish within the drain period"
+        );
 
         stop_intake.disarm().cancel();
         // After a failure, no load balancer is about to remove this process, and a delay would only postpone the restart.

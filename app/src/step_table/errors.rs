@@ -10,7 +10,8 @@ use super::dialect::Dialect;
 pub(super) const MISSING_TABLE: &str = "the table `einmal_step_results` does not exist: call \
     `einmal_app::step_table::create`, or add the SQL in that module to your migrations";
 pub(super) const CHANGED_ROLE: &str = "the step can't save its result, because its function has switched to a role \
-    without access to `einmal_step_results`: end the function with `RESET ROLE`";
+    without access to `einmal_step_results`: end the function with `SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE`, so \
+    that its deferred triggers still run in that role";
 
 pub(super) const IGNORED_ERROR: &str = "the step can't commit, because its function has ignored the error of a \
     statement, which aborts a PostgreSQL transaction: return that error, or run the statement in a nested transaction";

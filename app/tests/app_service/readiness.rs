@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use einmal::outbox::Bound;
 use einmal::relay::{Destination, Outgoing, Undelivered};
 use einmal::worker::HealthCell;
 use einmal::{Clock, DedupStore, MemoryConfig, MemoryStore};
@@ -107,6 +108,24 @@ struct Unreachable;
 impl Destination for Unreachable {
     async fn deliver(&self, _: &Outgoing) -> Result<(), Undelivered> {
         Err(Undelivered::down("the connection is refused"))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_outbox_stops_the_handlers_but_fails_neither_a_running_nor_a_new_process() {
+    let clock: Arc<dyn Clock> = Arc::new(PausedClock(Instant::now()));
+    let store = MemoryStore::new(MemoryConfig::default(), Arc::clone(&clock));
+    for ids in [["a", "b"], ["c", "d"]] {
+        let service = Service::builder(store.clone()).clock(Arc::clone(&clock));
+        let service = service.outbox(|outbox| outbox.total(Bound { messages: 1, bytes: 1 << 20 }));
+        let service = service.consume(&jobs_with(&store, &ids).await, Plain(forward));
+        let (einmal, running) = service.destination("out", Unreachable).start().await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+        jobs_with(&store, &[&ids.concat()]).await;
+        sleep(Duration::from_secs(10)).await;
+        let health = einmal.health();
+        assert!(health.ready && health.reasons.concat().contains("the outbox is full"), "{health:?}");
+        running.run_until(async {}).await.unwrap();
     }
 }
 

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 
 use anyhow::Result;
 use einmal::__private::without_payloads;
+use einmal::Delivery;
 use einmal::operator::{DeadLetterInfo, DeadLetterKind, Filter, Task, error_chain, error_heading};
 use serde::Serialize;
 
@@ -14,21 +15,40 @@ use crate::output::{JsonArray, errln, is_stdout_closed, outln};
 use crate::progress;
 use crate::store::Store;
 use crate::table::Table;
-use crate::text::{self, local_time, sanitize};
+use crate::text::{self, local_time, sanitize, sanitize_with_limit};
 
 /// A table needs all of its rows to align them, so a longer list is printed as several tables.
 const MAX_TABLE_ROWS: usize = 1_000;
 
-const HEADINGS: [&str; 8] =
-    ["DEAD LETTER", "SCOPE", "ID", "REASON", "FAILED", "REDRIVES", "ARCHIVED", "ERROR"];
+const HEADINGS: [&str; 10] = [
+    "DEAD LETTER",
+    "SCOPE",
+    "ID",
+    "RECORD KEY",
+    "PAYLOAD",
+    "REASON",
+    "FAILED",
+    "REDRIVES",
+    "ARCHIVED",
+    "ERROR",
+];
+/// How much of a payload a table shows.
+const MAX_LISTED_BYTES: usize = 40;
 
-fn cells(dead_letter: &DeadLetterInfo) -> [String; 8] {
+/// A table omits the columns of the record key and the payload, unless it `shows_content`.
+fn cells(dead_letter: &DeadLetterInfo, shows_content: bool) -> [String; 10] {
+    let delivery = dead_letter.delivery.as_ref().filter(|_| shows_content);
+    let record_key = delivery.and_then(Delivery::key).map(sanitize);
+    let payload =
+        delivery.and_then(Delivery::payload).map(|bytes| sanitize_with_limit(bytes, MAX_LISTED_BYTES));
     // An outbox message has no key, and its dead letter has the message's ID.
     let sent_id = if dead_letter.kind == DeadLetterKind::Sent { dead_letter.id.as_str() } else { "" };
     [
         short_id(&dead_letter.id),
         &dead_letter.scope,
         dead_letter.key.as_ref().map_or(sent_id, |key| key.id().as_str()),
+        &record_key.unwrap_or_default(),
+        &payload.unwrap_or_default(),
         &dead_letter.reason,
         &local_time(dead_letter.at),
         &text::blank_if_zero(dead_letter.redrives),
@@ -75,8 +95,8 @@ pub(super) async fn print(
         match (&mut array, args.payload) {
             (Some(array), true) => array.push(&DeadLetterWithMessage::new(&dead_letter))?,
             (Some(array), false) => array.push(&dead_letter)?,
-            (None, true) => print_with_payload(&dead_letter)?,
-            (None, false) => rows.push(cells(&dead_letter)),
+            (None, true) if !args.list => print_with_payload(&dead_letter)?,
+            (None, _) => rows.push(cells(&dead_letter, args.payload)),
         }
         if rows.len() == MAX_TABLE_ROWS {
             Table::new(HEADINGS, rows.drain(..)).print()?;

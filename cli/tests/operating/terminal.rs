@@ -16,6 +16,8 @@ mod held_keys;
 mod large_payloads;
 mod missing_ids;
 mod output;
+#[cfg(feature = "serve")]
+mod record_keys;
 mod reruns;
 #[cfg(feature = "serve")]
 mod retries;

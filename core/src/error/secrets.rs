@@ -4,7 +4,7 @@
 
 const MASK: &str = "REDACTED";
 const MAX_USER_NAME: usize = 20;
-/// A path segment of this length that has a digit may be a token, as in the webhooks of Slack.
+/// A path segment of this length may be a token, as in the webhooks of Slack.
 const MIN_TOKEN_LEN: usize = 20;
 const PATH_FIELD: &str = "path: \"";
 
@@ -124,8 +124,7 @@ fn without_path_tokens(word: &str) -> String {
 }
 
 fn mask_path(path: &str) -> String {
-    let is_token =
-        |segment: &str| segment.len() >= MIN_TOKEN_LEN && segment.contains(|c: char| c.is_ascii_digit());
+    let is_token = |segment: &str| segment.len() >= MIN_TOKEN_LEN;
     Vec::from_iter(path.split('/').map(|segment| if is_token(segment) { MASK } else { segment })).join("/")
 }
 
@@ -185,6 +184,7 @@ mod tests {
                 "http://a.test/hushhushhushhushhush7/,http://b.test/hushhushhushhushhush8",
                 "http://a.test/*/,http://b.test/*",
             ),
+            ("https://a.test/hook/hushHushhushHushhush: 500", "https://a.test/hook/*: 500"),
             ("http://a.test/bot123456:hush-hush-hush/send?to=ada", "http://a.test/*/send?to=*"),
             (
                 r#"Url { scheme: "https", path: "/in/hushhushhushhushhush7", query: None }"#,
@@ -208,7 +208,7 @@ mod tests {
             "is ada@example.com known? Add `?sslmode=require`",
             "https://a.test/users/ada@example.com and/or? ä?ö",
             "http://a.test:8080/ada@example.com, http://[::1]:80/ada@example.com",
-            "https://a-host-with-a-long-name-1.test/v1/a-long-segment-without-digits/1234567890123456789",
+            "https://a-host-with-a-long-name-1.test/v1/a-shorter-segment/1234567890123456789",
             r#"postgres://db/a_database_of_the_year_2027 at File { path: "/a_folder_of_the_year_2027" }"#,
             "SELECT * FROM t WHERE a=? AND b=?",
             "must be like amqp://user:password@host/vhost",

@@ -76,6 +76,7 @@ kinds! {
 
         // Outbox and jobs
         NoRelay = "no relay",
+        FullOutbox = "full outbox",
 
         // Kafka
         KafkaClient = "kafka client",
@@ -130,6 +131,7 @@ kinds! {
         // PostgreSQL
         PostgresDataLoss = "postgres_data_loss",
         PostgresDurability = "postgres_durability",
+        PostgresRowSecurity = "postgres_row_security",
         PostgresStandby = "postgres_standby",
         PostgresSequences = "postgres_sequences",
         PostgresVacuum = "postgres_vacuum",

@@ -141,6 +141,19 @@ impl Job {
     ///
     /// [`Jobs::message`](super::Jobs::message) turns the time into a delay, so such a job is later by the time that
     /// passes until it is stored.
+    ///
+    /// # Examples
+    ///
+    /// This timer counts from a message's arrival at the broker, so a backlog does not extend it:
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use einmal::{Context, jobs::Job};
+    /// fn after_an_hour(timer: Job, context: &Context) -> Job {
+    ///     let arrival = context.delivery().sent_at().map_or_else(SystemTime::now, SystemTime::from);
+    ///     timer.not_before(arrival + Duration::from_secs(3600))
+    /// }
+    /// ```
     pub const fn not_before(mut self, time: SystemTime) -> Self {
         self.start = Start::At(time);
         self

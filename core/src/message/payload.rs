@@ -126,6 +126,9 @@ pub(crate) fn detect_encoding(payload: &[u8]) -> Option<&'static str> {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{' | b'[', 0, _, 0, ..] | [0, b'{' | b'[', 0, ..] => {
             "is UTF-16: JSON must be UTF-8"
         }
+        [0, 0x53, 0x70..=0x78, _, _, _, ..] => {
+            "is an AMQP 1.0 section, such as a string value: its producer must send the bytes in a data section"
+        }
         [0, _, _, _, _, _, ..] => REGISTRY_PREFIX,
         [b'O', b'b', b'j', 1, ..] => "is an Avro container, not JSON",
         [0xac, 0xed, ..] => "is a serialized Java object, not JSON",

@@ -5,14 +5,14 @@ use std::str::FromStr;
 
 use super::markers::{COLLECTED, Marker};
 use super::search::Query;
-use super::{Filter, Operator, Result, join_calls};
+use super::{DeadLetterInfo, DeadLetterKind, Filter, Operator, Result, join_calls};
 use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
 use crate::dead_letter::DeadLetter;
 use crate::error::StoreError;
 use crate::message::delivery::{Delivery, Position};
 use crate::message::format::{EVENT_HEADER, ORDERING_KEY_HEADER};
-use crate::message::id::{MessageId, Scope};
+use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::process_state::origins::StoredFeeds;
 use crate::queue_format::{FOREIGN, Metadata, StoredDeadLetter, history};
 use crate::store::queue::QueueName;
@@ -41,7 +41,7 @@ pub enum Collected {
 
 impl Operator {
     /// Stores `dead_letters` that were read from a broker with [their headers](DeadLetter::headers), and returns one
-    /// result for each. `scope` is used for those that name no scope. If any of them may have been redriven before, use
+    /// result for each. `scope` is used for those that name no scope. If any may have been redriven or archived, use
     /// [`collect_unless_completed`](Self::collect_unless_completed).
     ///
     /// # Errors
@@ -55,8 +55,9 @@ impl Operator {
         self.collect_all(dead_letters, scope, reading, false).await
     }
 
-    /// Works like [`collect`](Self::collect), but skips the copies that a redrive leaves at the broker. If a message has
-    /// been completed, its dead letter is [`Known`](Collected::Known), and can be acknowledged.
+    /// Works like [`collect`](Self::collect), but skips the copies that stay at the broker when an operator resolves a
+    /// dead letter. If an operation has been completed, or the archive has its dead letter, the copy is
+    /// [`Known`](Collected::Known), and can be acknowledged. For many calls, use one [`snapshot`](Self::snapshot).
     ///
     /// The dead letter is still stored if only a worker can compare its content with the completed message's, as with
     /// a format or a custom fingerprint.
@@ -80,13 +81,13 @@ impl Operator {
         dead_letters: &[Delivery],
         scope: Option<&Scope>,
         reading: Reading,
-        skips_completed: bool,
+        skips_resolved: bool,
     ) -> Result<Vec<Collected>> {
         self.queue()?;
         let feeds = StoredFeeds::read(&self.store).await?;
         let calls: Vec<_> = dead_letters
             .iter()
-            .map(|dead_letter| self.collect_one(dead_letter, &feeds, scope, reading, skips_completed))
+            .map(|dead_letter| self.collect_one(dead_letter, &feeds, scope, reading, skips_resolved))
             .collect();
         Ok(join_calls(calls).await?)
     }
@@ -97,26 +98,27 @@ impl Operator {
         feeds: &StoredFeeds,
         scope: Option<&Scope>,
         reading: Reading,
-        skips_completed: bool,
+        skips_resolved: bool,
     ) -> Result<Collected, StoreError> {
         let Some((mut stored, reason)) = parse_dead_letter(dead_letter, scope) else {
             return Ok(Collected::NoScope);
         };
-        let mut is_completed = false;
+        let mut is_resolved = false;
         // Other kinds of dead letters, such as conflicts, may have another message's ID.
-        if let Some(key) = stored.key().filter(|_| skips_completed && stored.metadata.is_operation) {
+        if let Some(key) = stored.key().filter(|_| skips_resolved && stored.metadata.is_operation) {
             match self.call(self.store.get(&key)).await? {
-                Some(record) => is_completed = is_completed_by(&record, &stored.delivery, key.id()),
+                Some(record) => is_resolved = is_completed_by(&record, &stored.delivery, key.id()),
                 None => stored.is_unrecorded = true,
             }
+            is_resolved = is_resolved || Box::pin(self.is_archived(&key, &stored)).await?;
         }
         let entry = stored.entry(&worker_queue(feeds, &stored)).ok_or_else(encoding_error)?;
         let description =
             header_text(dead_letter, "einmal-detail").or(header_text(dead_letter, "einmal-last-error"));
         let history = history(header_number(dead_letter, "einmal-attempts").unwrap_or_default(), description);
-        let result = if is_completed { Collected::Known } else { Collected::Stored };
+        let result = if is_resolved { Collected::Known } else { Collected::Stored };
         let store = async {
-            if is_completed { Ok(()) } else { self.call(self.queue()?.bury(entry, reason, history)).await }
+            if is_resolved { Ok(()) } else { self.call(self.queue()?.bury(entry, reason, history)).await }
         };
         if reading == Reading::Moves {
             return store.await.map(|()| result);
@@ -124,6 +126,22 @@ impl Operator {
 
         let is_new = self.run_with_marker(Marker::new(COLLECTED, &stored)?, store).await?;
         Ok(if is_new { result } else { Collected::Known })
+    }
+
+    /// Returns whether the archive has the dead letter of which `copy` is a copy, or that of its later redrive.
+    async fn is_archived(&self, key: &DedupKey, copy: &StoredDeadLetter) -> Result<bool, StoreError> {
+        let is_same = |archived: &DeadLetterInfo| {
+            let payload = archived.delivery.as_ref().and_then(Delivery::payload);
+            let is_later_failure = archived.redrives > copy.redrives()
+                && copy.metadata.last_at.is_some_and(|at| at <= archived.at)
+                && payload == copy.delivery.payload();
+            copy.id().as_ref() == Some(&archived.id) || is_later_failure
+        };
+        let scope = Some(key.scope().as_str().to_owned());
+        let filter =
+            Filter { scope, ids: vec![key.id().as_str().to_owned()], archived: true, ..Filter::default() };
+        let archived = self.read_list(self.find_matches(&Query::new(&filter)).await?).await?;
+        Ok(archived.iter().filter(|archived| archived.kind == DeadLetterKind::Operation).any(is_same))
     }
 
     /// Removes duplicate dead letters, and returns how many it removed. Duplicates arise when a worker has stored a

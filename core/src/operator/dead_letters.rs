@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::content::outbox_order_hash;
 use super::grouping::{Pattern, carried_names, without_operator};
+use super::record_key::MessageKeys;
 use super::{Operator, archive};
 use crate::clock::Timestamp;
 use crate::dead_letter::{DeadLetter, FailedAttempt};
@@ -78,9 +78,8 @@ pub struct DeadLetterInfo {
     /// Retained so that its group is known without the delivery.
     #[serde(skip)]
     pub(super) carried_names: Vec<String>,
-    /// The hash of an outbox message's ordering key, which its delivery lacks if it also has a record key.
     #[serde(skip)]
-    pub(super) outbox_order_hash: Option<String>,
+    pub(super) keys: MessageKeys,
     /// Whether it was imported while the store had no record of its ID.
     #[serde(skip)]
     pub(super) is_unrecorded: bool,
@@ -127,7 +126,10 @@ impl DeadLetterInfo {
             is_archived: false,
             is_unrecorded: stored.as_ref().is_some_and(|stored| stored.is_unrecorded),
             carried_names: carried_names(listed.history.last_error.as_deref(), delivery.as_ref()),
-            outbox_order_hash: if stored.is_none() { outbox_order_hash(&listed.body) } else { None },
+            keys: delivery
+                .as_ref()
+                .map(|delivery| MessageKeys::new(delivery, &listed.body))
+                .unwrap_or_default(),
             delivery,
         };
         (dead_letter, stored)

@@ -19,6 +19,7 @@ use serde::Serialize;
 pub(super) use self::events::Match;
 pub(super) use self::redaction::Redaction;
 use super::queues::{CANCELLED, is_own_work};
+use super::record_key::WantedKey;
 use super::spelling::Needle;
 use super::{Actor, DeadLetterInfo, DeadLetterKind, Operator, Result, Task, archive};
 use crate::error::InvalidSetting;
@@ -49,7 +50,9 @@ use crate::store::system_tables::{archive_queue, is_internal};
 #[must_use]
 pub struct Erasure {
     texts: Vec<Needle>,
-    record_keys: Vec<Needle>,
+    /// The texts again, because a text also names a binary key.
+    texts_as_keys: Vec<WantedKey>,
+    record_keys: Vec<WantedKey>,
     within_words: bool,
     whole_messages: bool,
     pub(super) cancels_pending: bool,
@@ -66,12 +69,14 @@ impl Erasure {
     /// [usual spellings](super::ContentFilter::payload_contains).
     pub fn text(mut self, text: &str) -> Self {
         self.texts.push(Needle::new(text));
+        self.texts_as_keys.push(WantedKey::new(text));
         self
     }
 
-    /// Adds the messages that have this [record key](super::ContentFilter::record_key) or ordering key.
+    /// Adds the messages that have this [record key](super::ContentFilter::record_key) or ordering key. A key that
+    /// differs only in case is a [near match](ErasureReport::near_matches).
     pub fn record_key(mut self, key: &str) -> Self {
-        self.record_keys.push(Needle::new(key));
+        self.record_keys.push(WantedKey::new(key));
         self
     }
 
@@ -99,7 +104,7 @@ impl Erasure {
                 "text",
                 "must have at least 3 characters, or it would match unrelated data",
             ))
-        } else if self.record_keys.iter().any(|key| key.char_count() == 0) {
+        } else if self.record_keys.iter().any(WantedKey::is_empty) {
             Err(InvalidSetting::new("record_key", "must not be empty"))
         } else if self.texts.is_empty() && self.record_keys.is_empty() {
             Err(InvalidSetting::new("erasure", "needs a text or a record key"))
@@ -131,11 +136,13 @@ pub struct ErasureReport {
     pub remaining: u64,
     /// Places that were left alone, because they have a text only [within a longer word](Erasure::within_words).
     pub within_words: u64,
-    /// The first 1000 of those places. Their IDs are not redacted, so that you can inspect them.
+    /// The first 1000 of those places, and of the messages whose key differs from a [record key](Erasure::record_key)
+    /// only in case. Their IDs are not redacted, so that you can inspect them.
     pub near_matches: Vec<String>,
     /// Messages and results that could not be searched, because they are compressed.
     pub unchecked: u64,
-    /// The first 20 erased messages and records, and the first 20 matches for each obstacle.
+    /// Up to 20 descriptions of erased messages and records, and as many for each obstacle. Those whose ID and key
+    /// don't match come first, because they may be another customer's.
     pub examples: Vec<Occurrence>,
 }
 
@@ -161,6 +168,18 @@ pub struct Occurrence {
     pub name: String,
     /// Why the data remains, if it does.
     pub obstacle: Option<Obstacle>,
+    /// The number of places that have this description.
+    pub count: u64,
+    #[serde(skip)]
+    matched_by: MatchedBy,
+}
+
+/// The part of a message or record by which it matches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MatchedBy {
+    /// Only its content, which may merely mention the customer.
+    Content,
+    IdOrKey,
 }
 
 /// Why data can't be erased yet. `Display` says what to do before you repeat the erasure.
@@ -316,7 +335,7 @@ impl Operator {
                     redaction.spared.extend(found.key);
                     continue;
                 }
-                redaction.list(name, None);
+                redaction.list(name, redaction.matched_by((&queue, &row.body), found.key.as_ref()));
                 redaction.report.dead_letters += 1;
                 redaction.release_original(&queue, &row.body);
                 // The key of a conflict belongs to another message.

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::grouping::Variant;
 use super::index::hash;
+use super::record_key::MessageKeys;
 use super::search::{Matches, Query, Reader};
 use super::{DeadLetterInfo, Filter, Operator, Result};
 use crate::clock::Timestamp;
@@ -268,7 +269,9 @@ impl Operator {
                 let mut reader = Reader::new(self, &matches.view, &positions).with_payloads(false);
                 for position in positions {
                     if let Some(example) = reader.read(position).await? {
-                        examples.insert((queue, position), DeadLetterInfo { delivery: None, ..example });
+                        let keys = MessageKeys::default();
+                        examples
+                            .insert((queue, position), DeadLetterInfo { delivery: None, keys, ..example });
                     }
                 }
             }

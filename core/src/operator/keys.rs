@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::queues::blame_cursor;
 use super::queues::locate::{Sent, WaitingMessages};
 use super::steps::decide_with_rerun;
 use super::waiting_ids::retention_of_force;
@@ -41,6 +42,8 @@ pub(super) const REFUSED_PENDING: Decided =
 const REFUSED_COMPLETED: Decided = Decided::Refused("it is completed; use force to run it again");
 const REFUSED_FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to run it again");
 const REFUSED_CANCELLED: Decided = Decided::Refused("it was cancelled, and has no dead letter");
+const REFUSED_HELD: Decided =
+    Decided::Refused("it is held behind an earlier message of its ordering key; resolve that message first");
 const REFUSED_OUTGOING: Decided =
     Decided::Refused("it is an outbox message; use `einmal queue run-now` or `einmal queue dead-letter`");
 const REFUSED_NOT_RUN: Decided =
@@ -179,7 +182,8 @@ pub struct KeyHistory {
 
 /// A change that an operator can make to a key. No change is made while the key has a live claim.
 ///
-/// No decision delivers the message. If it has a dead letter, that can still be redriven afterwards.
+/// A decision applies to the message's next delivery, which follows immediately only if the message waits in the store.
+/// If it has a dead letter, that can still be redriven afterwards.
 ///
 /// # Examples
 ///
@@ -216,7 +220,8 @@ pub enum Decision {
     Force(Duration),
     /// Marks the message as failed. The next delivery does not run, and is dead-lettered with the reason `parked`.
     Fail,
-    /// Ends the backoff or the expired claim, so that the next delivery runs immediately.
+    /// Ends the backoff or the expired claim, so that the next delivery runs immediately. It is refused for a message
+    /// that is [held](super::QueueEntry::held_by).
     Release,
 }
 
@@ -255,6 +260,19 @@ impl Decision {
     }
 }
 
+/// Works like [`Decision::effect`], but also for a message that `waits_in_store`, and so needs no other delivery.
+#[must_use]
+pub const fn describe_decision(decision: Decision, waits_in_store: bool) -> &'static str {
+    match decision {
+        Decision::Force(_) if waits_in_store => {
+            "Its attempts are reset, and it runs as soon as no earlier message holds its key."
+        }
+        Decision::Fail if waits_in_store => "It does not run, and a worker turns it into a dead letter.",
+        Decision::Release if waits_in_store => "It skips the rest of its delay, and a worker runs it.",
+        _ => decision.effect(),
+    }
+}
+
 /// The result of a [`Decision`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decided {
@@ -280,9 +298,16 @@ impl Operator {
     /// Returns a page of keys. A query with an ID and no scope searches all scopes, page by page.
     ///
     /// # Errors
-    /// When the store fails or does not support listing.
+    /// When the store fails or does not support listing, or the cursor is invalid.
     pub async fn keys(&self, query: RecordQuery) -> Result<KeyPage> {
-        let page = self.call(self.store.list_records(query)).await?;
+        let first_page = RecordQuery { after: None, limit: 1, ..query.clone() };
+        let has_cursor = query.after.is_some();
+        let page = match self.call(self.store.list_records(query)).await {
+            Err(error) if has_cursor => {
+                return Err(blame_cursor(error, self.call(self.store.list_records(first_page))).await);
+            }
+            page => page?,
+        };
         let now = self.call(self.store.store_time()).await?;
         Ok(KeyPage {
             keys: page.records.into_iter().map(|(key, record)| Key::from_record(key, &record, now)).collect(),
@@ -426,6 +451,7 @@ impl Operator {
                     ForceAnswer::RefusedLive => REFUSED_CLAIMED,
                 }
             }
+            Decision::Release if Box::pin(self.is_held(key, &record)).await? => REFUSED_HELD,
             // A claim would make a forced key look as if a delivery were in progress, which blocks its redrive.
             Decision::Release if record.is_forced() => Decided::Done,
             Decision::Fail if record.is_forced() && self.has_own_dead_letter(key).await? => REFUSED_FAILED,

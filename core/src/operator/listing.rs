@@ -6,6 +6,7 @@ mod export;
 pub use self::export::Export;
 use super::search::{Matches, Query, Reader};
 use super::{DeadLetterInfo, Filter, Group, Operator, Result};
+use crate::error::StoreError;
 use crate::message::delivery::Delivery;
 
 /// A list ends with the message that takes it past this size.
@@ -43,7 +44,7 @@ impl Operator {
     /// When the store fails.
     pub async fn dead_letters(&self, filter: &Filter, limit: usize) -> Result<Vec<DeadLetterInfo>> {
         let filter = Filter { limit: Some(limit.min(filter.limit.unwrap_or(limit))), ..filter.clone() };
-        self.read_list(self.find_matches(&Query::new(&filter)).await?).await
+        Ok(self.read_list(self.find_matches(&Query::new(&filter)).await?).await?)
     }
 
     /// Works like [`dead_letters`](Self::dead_letters), but skips the first `offset` matches without reading them.
@@ -87,7 +88,7 @@ impl Operator {
         Box::pin(Export::start(self, filter)).await
     }
 
-    async fn read_list(&self, all: Vec<Matches>) -> Result<Vec<DeadLetterInfo>> {
+    pub(super) async fn read_list(&self, all: Vec<Matches>) -> Result<Vec<DeadLetterInfo>, StoreError> {
         let mut list = Vec::new();
         let mut bytes = 0;
         for Matches { view, positions, .. } in all {

@@ -3,7 +3,7 @@
 mod blocked;
 mod change;
 pub(crate) mod content;
-mod counts;
+pub(crate) mod counts;
 pub(crate) mod deliveries;
 mod detach;
 mod erase;
@@ -36,10 +36,10 @@ use self::inspect::{Inspected, Kind};
 pub use self::locate::StoredMessage;
 pub use self::retries::{Retries, RetryGroup};
 pub use self::retry_actions::{ChangedRetries, RetryAction};
-use super::{Operator, Result, join_calls};
+use super::{Operator, OperatorError, Result, join_calls};
 use crate::claim::Fence;
 use crate::clock::Timestamp;
-use crate::error::{InvalidSetting, StoreError};
+use crate::error::{InvalidSetting, StoreError, StoreErrorKind};
 use crate::flow::outcome::retries::placeholder;
 use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::queue_format::{DecodedEntry, order_hash};
@@ -100,7 +100,7 @@ pub struct QueueEntry {
     pub since: Option<Timestamp>,
     /// When a scheduled entry is due.
     pub due_at: Option<Timestamp>,
-    /// The number of failed attempts.
+    /// The number of failed attempts. For a holding dead letter, this and the error are those of the dead letter.
     pub failed_attempts: u32,
     /// The error of the last attempt, if it is stored.
     pub last_error: Option<String>,
@@ -121,6 +121,15 @@ pub struct QueueEntry {
     /// The key of its dead letter, if it is a placeholder.
     #[serde(skip)]
     holder_key: Option<DedupKey>,
+    /// The scope and ID of the message that `held_by` names.
+    #[serde(skip)]
+    held_by_key: Option<DedupKey>,
+}
+
+/// Returns the scope and ID of the message by which `entry` [is held](QueueEntry::held_by).
+#[must_use]
+pub const fn held_by_key(entry: &QueueEntry) -> Option<&DedupKey> {
+    entry.held_by_key.as_ref()
 }
 
 /// Returns the scope and ID of the dead letter that `entry` stands for, if its state is [`EntryState::Holding`].
@@ -133,7 +142,7 @@ pub const fn holding_dead_letter_key(entry: &QueueEntry) -> Option<&DedupKey> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct EntryPage {
-    /// The entries, in the store's order.
+    /// The entries, in the store's order. Einmal's stores list delayed entries by their due time.
     pub entries: Vec<QueueEntry>,
     /// The URL-safe cursor of the next page, or `None` on the last page.
     pub next: Option<String>,
@@ -298,8 +307,13 @@ impl Operator {
         let mut entries = Vec::new();
         let store_time = self.call(self.store.store_time()).await?;
         let in_flight = self.deliveries_in_flight(&queue).await?;
-        for _ in 0..MAX_PAGES {
-            let page = self.read_entries(&queue, &mut cursor, limit - entries.len()).await?;
+        for index in 0..MAX_PAGES {
+            let page = match self.read_entries(&queue, &mut cursor, limit - entries.len()).await {
+                Err(error) if index == 0 && after.is_some() => {
+                    return Err(blame_cursor(error, self.read_entries(&queue, &mut None, 1)).await);
+                }
+                page => page?,
+            };
             let calls = page
                 .into_iter()
                 .filter(|stored| self.matches_entry(&queue, &stored.listed.body))
@@ -316,6 +330,7 @@ impl Operator {
         if ahead.is_some() && self.read_entries(&queue, &mut ahead, 1).await?.is_empty() {
             cursor = ahead;
         }
+        self.describe_placeholders(&mut entries).await?;
         Ok(EntryPage { entries, next: cursor.as_deref().map(hex::encode) })
     }
 
@@ -324,7 +339,9 @@ impl Operator {
     /// # Errors
     /// When the store fails, the queue's name is invalid, or jobs of several scopes have this ID.
     pub async fn entry(&self, queue: &str, entry: &str) -> Result<Option<QueueEntry>> {
-        Ok(self.find_entry(&user_queue(queue)?, entry).await?.map(|inspected| inspected.entry))
+        let mut found = self.find_entry(&user_queue(queue)?, entry).await?.map(|inspected| inspected.entry);
+        self.describe_placeholders(found.as_mut_slice()).await?;
+        Ok(found)
     }
 
     /// Reads one page, and advances `cursor`, which is `None` at the start and at the end.
@@ -368,6 +385,16 @@ pub fn shell_word(name: &str) -> String {
 
 fn invalid_cursor() -> InvalidSetting {
     InvalidSetting::new("after", "must be the `next` value of the previous page")
+}
+
+/// Returns the error for a page that the store has refused. A store reports an invalid cursor as it does a missing
+/// privilege, so only `first_page` tells them apart.
+pub(super) async fn blame_cursor<T>(
+    error: StoreError,
+    first_page: impl Future<Output = Result<T, StoreError>>,
+) -> OperatorError {
+    let is_invalid = error.kind() == StoreErrorKind::Misuse && Box::pin(first_page).await.is_ok();
+    if is_invalid { invalid_cursor().into() } else { error.into() }
 }
 
 fn from_hex(text: &str) -> Option<Bytes> {

@@ -265,7 +265,7 @@ impl Operator {
         let parts = all.into_iter().map(part).collect();
         let filter = query.filter.description(&groups, self.content.is_some());
         let error = query.filter.error.as_deref().map(Needle::new);
-        let mut needles = error.iter().chain(self.content.iter().flat_map(|content| content.needles()));
+        let mut needles = error.into_iter().chain(self.content.iter().flat_map(|content| content.needles()));
         let key = groups.first().filter(|_| len == 1).and_then(|group| group.example.key.clone());
         let key =
             key.filter(|key| needles.all(|text| text.find(key.id().as_str().as_bytes()) == Found::Nowhere));

@@ -51,16 +51,6 @@ impl Needle {
             .any(|start| text.ends_with(start))
     }
 
-    /// Returns whether a record key is this text: as it is, as a JSON string, as a big-endian integer, or as the bytes
-    /// that `0x…` stands for.
-    pub(super) fn is_key(&self, key: &[u8]) -> bool {
-        let text = serde_json::from_slice::<String>(key).map_or_else(|_| to_text(key), Cow::Owned);
-        fold_case(text.trim()) == self.0
-            || self.0.parse().is_ok_and(|number: i32| key == number.to_be_bytes())
-            || self.0.parse().is_ok_and(|number: i64| key == number.to_be_bytes())
-            || self.0.strip_prefix("0x").is_some_and(|digits| digits == hex::encode(key))
-    }
-
     fn find_encoded(&self, bytes: &[u8], depth: u8) -> Found {
         let text = to_text(bytes);
         let Some(depth) = depth.checked_sub(1) else { return self.find_plain(&text) };
@@ -146,7 +136,7 @@ fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c.is_alphabetic() && ('\u{c0}'..'\u{2e80}').contains(&c)
 }
 
-fn fold_case(text: &str) -> String {
+pub(super) fn fold_case(text: &str) -> String {
     let lower = text.to_lowercase();
     if lower.is_ascii() {
         lower
@@ -156,7 +146,7 @@ fn fold_case(text: &str) -> String {
 }
 
 /// Reads UTF-8, and any other bytes as Latin-1.
-fn to_text(bytes: &[u8]) -> Cow<'_, str> {
+pub(super) fn to_text(bytes: &[u8]) -> Cow<'_, str> {
     str::from_utf8(bytes).map(Cow::Borrowed).unwrap_or_else(|_| {
         let chunks = bytes.utf8_chunks();
         chunks

@@ -350,6 +350,12 @@ impl Content {
         Some(bytes.into())
     }
 
+    /// Reads only the ordering key, without copying the payload.
+    pub(crate) fn decode_ordering_key(body: &[u8]) -> Option<&[u8]> {
+        let [VERSION | SHARED_VERSION, fields @ ..] = body else { return None };
+        postcard::from_bytes(fields).ok()?
+    }
+
     /// Reads only the address, without copying the payload.
     pub(crate) fn decode_address(body: &[u8]) -> Option<&[u8]> {
         type Field<'a> = Option<&'a [u8]>;

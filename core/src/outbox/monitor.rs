@@ -12,7 +12,7 @@ use super::awaiting_jobs::AwaitingJobs;
 use super::id_seeds::IdSeeds;
 use super::{Bound, Outbox};
 use crate::clock::{Clock, timeout};
-use crate::error::{InvalidSetting, StoreError, StoreErrorKind, timeout_error, within};
+use crate::error::{InvalidSetting, SendLimit, StoreError, StoreErrorKind, timeout_error, within};
 use crate::message::id::Scope;
 use crate::process_state::available_time::AvailableTime;
 use crate::store::queue::{Counts, Entry, QueueName};
@@ -459,9 +459,12 @@ impl OutboxMonitor {
 
     /// The outbox's own limits come first, because they stop more handlers than that of a job queue.
     fn full_error(&self) -> Option<StoreError> {
-        let error = |message| StoreError::new(StoreErrorKind::Full, message).without_advice();
-        let own_limit = self.describe_full_destination(false).or_else(|| self.describe_full_total());
-        own_limit.map(error).or_else(|| Some(error(self.describe_full_destination(true)?).for_job_limit()))
+        let (limit, message) =
+            match self.describe_full_destination(false).or_else(|| self.describe_full_total()) {
+                Some(message) => (SendLimit::Outbox, message),
+                None => (SendLimit::JobQueue, self.describe_full_destination(true)?),
+            };
+        Some(StoreError::new(StoreErrorKind::Full, message).without_advice().with_send_limit(limit))
     }
 
     /// Returns what errors call this, its reader, and the setting of its total.

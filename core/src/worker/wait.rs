@@ -17,6 +17,7 @@ use self::location::{Cause, WaitLocation};
 use self::offload::OFFLOAD_AFTER;
 use crate::cancellation::Stop;
 use crate::clock::jittered;
+use crate::error::SendLimit;
 use crate::flow::disposition::{Later, Unsettled};
 use crate::flow::{Message, Order};
 use crate::health::IssueText;
@@ -298,7 +299,11 @@ impl WaitState {
             Unsettled::Store(error) => {
                 log_repeated!(warn, shared.flow.client.repeats, error;
                     key, %position, %error, "the store failed; the message waits for it");
-                let cause = if error.is_job_limit() { BlockCause::JobLimit } else { BlockCause::Store };
+                let cause = match error.send_limit() {
+                    Some(SendLimit::Outbox) => BlockCause::OutboxLimit,
+                    Some(SendLimit::JobQueue) => BlockCause::JobLimit,
+                    None => BlockCause::Store,
+                };
                 self.store = Some(hold(cause).with_reason(reason));
                 return Some(self.next_delay(shared, OUTAGE_MAX_DELAY));
             }

@@ -135,11 +135,12 @@ async fn error_for_non_json_payload_names_the_format_and_hides_the_content() {
         _id: String,
     }
     let text = r#"{"id":"hush"}"#;
-    let table: [(Vec<u8>, &str); 16] = [
+    let table: [(Vec<u8>, &str); 17] = [
         (gzip(text, 0), "gzip"),
         (text.encode_utf16().flat_map(u16::to_le_bytes).collect(), "UTF-16"),
         (format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_be_bytes).collect(), "UTF-16"),
         ([b"\0\0\0\0\x07", text.as_bytes()].concat(), "schema registry prefix"),
+        ([b"\0\x53\x77\xa1\x20", text.as_bytes()].concat(), "AMQP 1.0 section"),
         ([b"\0\0\0\x0d", text.as_bytes()].concat(), "or a length"),
         (format!("{text}\0").into(), "ends with a NUL byte"),
         ("{\"id\":\"hush\",\n \"x\": NaN}".into(), "NaN, which is not valid JSON, at line 2 column 7"),

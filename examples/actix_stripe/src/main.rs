@@ -6,8 +6,8 @@
 //! [dependencies]
 //! actix-web = "4"
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", default-features = false, features = ["actix-web", "sea-orm-1", "webhook"] }
-//! sea-orm = { version = "1", features = ["runtime-tokio", "sqlx-postgres"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["actix-web", "postgres-tls", "sea-orm-1", "webhook"] }
+//! sea-orm = { version = "1", features = ["runtime-tokio-rustls", "sqlx-postgres"] }
 //! serde_json = "1"
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! tracing-subscriber = "0.3"

@@ -12,9 +12,9 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["amqp", "sqlx-0_9"] }
+//! einmal-app = { path = "../einmal/app", features = ["amqp", "postgres-tls", "sqlx-0_9"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio", "tls-rustls-ring-native-roots"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! ```
 

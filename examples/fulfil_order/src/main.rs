@@ -15,10 +15,10 @@
 //! [dependencies]
 //! anyhow = "1"
 //! axum = "0.8"
-//! einmal-app = { path = "../einmal/app", default-features = false, features = ["sqlx-0_9", "webhook"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["postgres-tls", "sqlx-0_9", "webhook"] }
 //! reqwest = { version = "0.13", features = ["json"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio", "tls-rustls-ring-native-roots"] }
 //! tokio = { version = "1", features = ["macros", "net", "rt-multi-thread", "signal"] }
 //! tracing-subscriber = "0.3"
 //! ```

@@ -35,8 +35,9 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
 use einmal_app::jobs::JobError;
 use einmal_app::relay::DeliveryPolicy;
+use einmal_app::types::HttpDestination;
 use einmal_app::{Bytes, Consumer, Fingerprint, FingerprintPolicy, Job, Jobs, Json, Message, Mqtt, Policy};
-use einmal_app::{HttpDestination, Scope, Sender, Service, SledConfig, SledStore, handler};
+use einmal_app::{Scope, Sender, Service, SledConfig, SledStore, handler};
 
 const MAX_READING_BYTES: usize = 16 << 10;
 

@@ -3,9 +3,9 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", default-features = false, features = ["kafka", "sqlx-0_9"] }
+//! einmal-app = { path = "../einmal/app", default-features = false, features = ["kafka", "postgres-tls", "sqlx-0_9"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio", "tls-rustls-ring-native-roots"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! tracing-subscriber = { version = "0.3", features = ["env-filter"] }
 //! ```

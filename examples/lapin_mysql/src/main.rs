@@ -8,7 +8,7 @@
 //! futures-util = "0.3"
 //! lapin = "4"
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.9", features = ["mysql", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["mysql", "runtime-tokio", "tls-rustls-ring-native-roots"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal", "time"] }
 //! tracing-subscriber = "0.3"
 //! ```

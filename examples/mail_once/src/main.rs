@@ -17,7 +17,7 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["kafka", "postgres"] }
+//! einmal-app = { path = "../einmal/app", features = ["kafka", "postgres-tls"] }
 //! reqwest = { version = "0.13", features = ["json"] }
 //! serde = { version = "1", features = ["derive"] }
 //! serde_json = "1"
@@ -42,7 +42,11 @@ impl Format for OnlySignUps {
         let Some(payload) = delivery.payload() else { return Ok(Decoded::Skip) };
         let event: serde_json::Value = serde_json::from_slice(payload).unwrap_or_default();
         match event.get("type").and_then(serde_json::Value::as_str) {
-            Some("user.signed_up") => Ok(Decoded::One(Event::new(payload.clone()))),
+            // A malformed event must not claim its ID, or its corrected resend would be skipped as a duplicate.
+            Some("user.signed_up") => match serde_json::from_slice::<SignedUp>(payload) {
+                Ok(_) => Ok(Decoded::One(Event::new(payload.clone()))),
+                Err(_) => Err(Undecoded::Unreadable("it is a sign-up without an email address".to_owned())),
+            },
             Some(_) => Ok(Decoded::Skip),
             None => Err(Undecoded::Unreadable("it is not a JSON object with a type".to_owned())),
         }

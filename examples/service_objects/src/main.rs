@@ -6,7 +6,7 @@
 //! anyhow = "1"
 //! einmal-app = { path = "../einmal/app", default-features = false, features = ["amqp", "sled"] }
 //! serde = { version = "1", features = ["derive"] }
-//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio", "tls-rustls-ring-native-roots"] }
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! tracing-subscriber = "0.3"
 //! ```

@@ -20,11 +20,11 @@
 //! ```toml
 //! [dependencies]
 //! anyhow = "1"
-//! einmal-app = { path = "../einmal/app", features = ["api", "kafka", "sqlx-0_9"] }
+//! einmal-app = { path = "../einmal/app", features = ["api", "kafka", "postgres-tls", "sqlx-0_9"] }
 //! reqwest = { version = "0.13", features = ["json"] }
 //! serde = { version = "1", features = ["derive"] }
 //! serde_json = "1"
-//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio"] }
+//! sqlx = { version = "0.9", features = ["postgres", "runtime-tokio", "tls-rustls-ring-native-roots"] }
 //! thiserror = "2"
 //! tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 //! tracing = "0.1"

@@ -5,6 +5,7 @@ use einmal::check::Finding;
 use crate::config::{Names, PostgresConfig};
 use crate::error::CallError;
 use crate::pool::Connections;
+use crate::row_security;
 use crate::schema::{QUEUE_VERSION, probe};
 
 const WHEN_MIGRATING: &str = "a worker does that at startup, unless it connects without migrating";
@@ -78,7 +79,11 @@ async fn queue_version(connections: &Connections, names: &Names) -> Result<Optio
     if !connections.value::<bool>(&is_readable).await? {
         return Ok(None);
     }
-    let version: i32 = connections.value(&names.render("SELECT version FROM @@queue_meta")).await?;
+    let Some(version): Option<i32> =
+        connections.value(&names.render("SELECT version FROM @@queue_meta")).await?
+    else {
+        return Ok(Some(row_security::missing_version(names, "queue_meta")));
+    };
     let found = format!("the queue's tables have version {version}, but this release needs {QUEUE_VERSION}");
     let fix =
         if version > QUEUE_VERSION { "upgrade this program" } else { "run the SQL of `queue_migrations`" };

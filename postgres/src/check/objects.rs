@@ -6,7 +6,7 @@ use tokio_postgres::types::Type;
 use crate::config::PostgresConfig;
 use crate::error::CallError;
 use crate::pool::{Connections, Param};
-use crate::{migrations, queue_migrations};
+use crate::{migrations, queue_migrations, row_security};
 
 /// Lists, among the objects `$2` of the schema `$1`, those that are missing, those whose rows are all hidden, those
 /// whose rows are filtered, and those that a publication makes read-only. It returns no row if the table `$3` does not
@@ -42,7 +42,6 @@ pub(super) async fn findings(
         for row in connections.query(&names.render(FAULTS), &params).await? {
             let [missing, hidden, filtered, published] =
                 [0_usize, 1, 2, 3].map(|column| row.try_get::<_, &str>(column).ok());
-            let exempt = "disable it on these tables, or give the role BYPASSRLS";
             findings.extend(missing.map(|list| {
                 Finding::failed(
                     "schema",
@@ -50,9 +49,7 @@ pub(super) async fn findings(
                     "restore the whole schema from a backup",
                 )
             }));
-            findings.extend(hidden.map(|list| {
-                Finding::failed("permissions", format!("row-level security hides all rows of {list}"), exempt)
-            }));
+            findings.extend(hidden.map(row_security::hidden_tables));
             findings.extend(filtered.map(|list| {
                 let found = format!("row-level security policies apply to {list}");
                 Finding::unchecked(

@@ -9,6 +9,7 @@ use super::{MIGRATE, MIGRATIONS, additive};
 use crate::config::{Names, PostgresConfig};
 use crate::error::{CallError, Cause};
 use crate::pool::Connections;
+use crate::row_security;
 
 const OLDEST_SERVER: i32 = 14;
 
@@ -21,6 +22,7 @@ pub(crate) async fn require(connections: &Connections, config: &PostgresConfig) 
         Ok(())
     };
     refuse_failure(server_version(connections).await?)?;
+    row_security::finding(connections, &config.names).await?.map_or(Ok(()), refuse_failure)?;
     refuse_failure(schema_version(connections, &config.names).await?)?;
     missing_migrations(connections, &config.names).await?.map_or(Ok(()), refuse_failure)?;
     scope_counts(connections, config).await?.map_or(Ok(()), refuse_failure)?;
@@ -52,7 +54,10 @@ pub(crate) async fn schema_version(connections: &Connections, names: &Names) -> 
         // The `einmal` command recognizes this error by its text.
         return Ok(Finding::failed("schema", format!("{subject} has no tables of Einmal"), MIGRATE));
     }
-    let version: i32 = connections.value(&names.render("SELECT version FROM @@meta")).await?;
+    let Some(version): Option<i32> = connections.value(&names.render("SELECT version FROM @@meta")).await?
+    else {
+        return Ok(row_security::missing_version(names, "meta"));
+    };
     let supported = i32::try_from(MIGRATIONS.len()).unwrap_or(i32::MAX);
     let found = format!("{subject} has version {version}");
     Ok(match version.cmp(&supported) {

@@ -57,6 +57,35 @@ async fn truncate_is_reported_for_15_minutes_even_if_the_id_has_run_again() {
     assert_eq!(issues(&store).await, "");
 }
 
+#[tokio::test]
+async fn row_level_security_is_named_instead_of_a_loss_or_a_version() {
+    let Some(database) = Database::create().await else { return };
+    migrate(&database.config().build().unwrap()).await.unwrap();
+    let config = database.worker_role().await;
+    let store = PostgresStore::connect(config.clone()).await.unwrap();
+    complete(&store, "a").await;
+    let switch = async |action: &str| {
+        for table in ["records", "meta", "queue_meta"] {
+            database.run(&format!("ALTER TABLE einmal.{table} {action} ROW LEVEL SECURITY")).await;
+        }
+    };
+    switch("ENABLE").await;
+    // The purge itself may fail, but its check comes first.
+    let _ = store.purge_expired(10).await;
+    let findings = einmal_postgres::check(&config).await;
+    for report in [
+        store.local_state().unwrap().health().read().reasons.concat(),
+        PostgresStore::connect(config.clone()).await.unwrap_err().to_string(),
+        migrate(&config).await.unwrap_err().to_string(),
+        findings.iter().map(ToString::to_string).collect(),
+    ] {
+        assert!(report.contains("row-level security hides"), "{report}");
+        assert!(!report.contains(DATA_LOSS_MESSAGE) && !report.contains("version 0"), "{report}");
+    }
+    switch("DISABLE").await;
+    assert_eq!(issues(&store).await, "");
+}
+
 async fn truncate_after_an_inbox_commit_is_reported<D: Driver>() {
     let Some(database) = Database::create().await else { return };
     let store = D::open(&database.address).await;

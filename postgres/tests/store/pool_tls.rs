@@ -1,6 +1,6 @@
 //! Tests of an inbox beside an encrypted pool.
 //!
-//! The clients are built without TLS here, so `openssl s_client` encrypts a pool's connections.
+//! The clients may be built without TLS, so `openssl s_client` encrypts a pool's connections.
 
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
@@ -116,7 +116,11 @@ async fn unencrypted_store_beside_an_encrypted_pool_is_reported_with_a_remedy_th
     assert!(output.status.success(), "{output:?}");
     assert_eq!(String::from_utf8_lossy(&output.stderr).matches(REPORT).count(), 1, "{output:?}");
 
-    assert_eq!(reports(inbox(pool!(sqlx, url, url))).await, [""; 0], "the pool is not encrypted either");
+    assert_eq!(
+        reports(inbox(pool!(sqlx, &format!("{url}?sslmode=disable"), url))).await,
+        [""; 0],
+        "the pool is not encrypted either"
+    );
     let beside_pool =
         async |address: &str| reports(Inbox::new(store(address).await, pool!(sqlx, tunnel, url))).await;
     assert_eq!(beside_pool(&format!("{url}?sslmode=disable")).await, [""; 0]);
@@ -130,7 +134,7 @@ async fn unencrypted_store_on_another_host_is_refused_beside_an_encrypted_pool()
     let test = "unencrypted_store_on_another_host_is_refused_beside_an_encrypted_pool";
     let Some((_dir, server, _)) = server(test, "CA:FALSE") else { return };
     let (tunnel, url) = (&tunnel(server.port()), &server.address());
-    let plain_pool = pool!(sqlx, url, url);
+    let plain_pool = pool!(sqlx, &format!("{url}?sslmode=disable"), url);
     sqlx::query("CREATE ROLE plain SUPERUSER LOGIN").execute(&plain_pool).await.unwrap();
     // With `hostaddr`, the host's name is not resolved.
     let remote = async |login: &str| {

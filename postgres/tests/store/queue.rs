@@ -3,6 +3,7 @@
 mod conformance;
 mod entry_claims;
 pub(crate) mod in_order;
+mod listing;
 mod plans;
 pub(crate) mod pools;
 mod relays;

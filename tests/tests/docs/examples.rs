@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{manual, read, root};
 
 /// Code that needs a feature of a dependency. A workspace build unifies features, so it would not notice a missing one.
-const NEEDS: [(&str, &str, &str); 21] = [
+const NEEDS: [(&str, &str, &str); 26] = [
     ("Kafka::", "einmal-app", "kafka"),
     ("kafka::", "einmal-app", "kafka"),
     ("RabbitMq::", "einmal-app", "amqp"),
@@ -18,7 +18,12 @@ const NEEDS: [(&str, &str, &str); 21] = [
     ("actix_route", "einmal-app", "actix-web"),
     ("sea_orm::", "einmal-app", "sea-orm-1"),
     ("sea_orm::", "sea-orm", "sqlx-postgres"),
+    ("sea_orm::", "sea-orm", "runtime-tokio-rustls"),
     ("store::inbox(pool)", "einmal-app", "sqlx-0_9"),
+    ("store::inbox(", "einmal-app", "postgres-tls"),
+    ("store::postgres(", "einmal-app", "postgres-tls"),
+    ("PgPool", "sqlx", "tls-rustls-ring-native-roots"),
+    ("MySqlPool", "sqlx", "tls-rustls-ring-native-roots"),
     ("step_table::", "einmal-app", "sqlx-0_9"),
     ("sqlx::", "sqlx", "runtime-tokio"),
     ("PgPool", "sqlx", "postgres"),

@@ -1,6 +1,7 @@
 //! Renders groups of dead letters and their variants. A group's text is true of all its dead letters: no single
 //! example stands for it.
 
+use einmal::__private::Followers;
 use einmal::Timestamp;
 use einmal::operator::{DeadLetterKind, Group, Variant};
 use maud::{Html, html};
@@ -9,7 +10,7 @@ use crate::actions::dead_letters::DeadLetterAction;
 use crate::context::RequestContext;
 use crate::filter;
 use crate::params::Params;
-use crate::text::{date, explain_reason, long_text, number, reason_label, relative_time};
+use crate::text::{count, date, explain_reason, long_text, number, reason_label, relative_time};
 
 /// The number of groups that a confirmation page names.
 const MAX_IN_SUMMARY: usize = 10;
@@ -46,8 +47,9 @@ fn limit_to(params: Params, count: u64) -> Params {
     if params.get("limit").is_some() { params.with("limit", count.to_string()) } else { params }
 }
 
-/// Renders a group with its buttons. `is_only` says that no other group matches the filter.
-pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Html {
+/// Renders a group with its buttons. `is_only` says that no other group matches the filter, and `held` counts
+/// the messages behind its dead letters.
+pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool, held: Followers) -> Html {
     let current = filter::params(&context.query);
     let now = context.operator().now();
     // The filter may name a variant, and the group's ID would widen it.
@@ -64,6 +66,9 @@ pub(super) fn row(context: &RequestContext, group: &Group, is_only: bool) -> Htm
                         @else { (group_title(group)) }
                     }
                     small { (origin(group)) }
+                    @if held.count > 0 || held.is_minimum {
+                        small.held { "Held behind them: " @if held.is_minimum { "at least " } (count(held.count, "message")) }
+                    }
                     (occurrences(group.first_at, group.last_at, now))
                     @if own.is_none() && is_split { small { "To act on these, filter by their error or select them in the list below." } }
                 }

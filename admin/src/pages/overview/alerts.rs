@@ -1,10 +1,8 @@
 //! The alerts at the top of the overview. Each names something that needs attention, and links to the next step.
 
-use std::time::Duration;
-
 use einmal::__private::{stopped_consumers, stops_nothing};
 use einmal::Timestamp;
-use einmal::operator::{Pause, Queue, Redrive, RedriveState, WorkerStatus, error_heading};
+use einmal::operator::{Pause, Queue, Redrive, WorkerStatus, error_heading};
 use maud::{Html, html};
 
 use super::endpoints::still_running;
@@ -12,11 +10,7 @@ use super::workers::by_scope;
 use crate::context::RequestContext;
 use crate::pages::queues::{dead_letter_count, is_unattended};
 use crate::params::Params;
-use crate::text::{count, long_text, number, relative_time, short_text};
-
-/// How long after its start the result of the last redrive is shown, if it succeeded and if it did not.
-const SUCCESS_SHOWN_FOR: Duration = Duration::from_secs(3_600);
-const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(86_400);
+use crate::text::{count, long_text, relative_time, short_text};
 
 pub(super) fn pauses(
     context: &RequestContext,
@@ -96,36 +90,6 @@ pub(super) fn queues(queues: &[Queue], paused: &[&str]) -> Html {
             .notice.warn data-alert="unattended" {
                 p { strong { "Messages are due in " (count(unattended, "queue")) " that no worker or relay reads." } }
                 a.button href="queues" { "See the queues" }
-            }
-        }
-    }
-}
-
-/// Reports the result of the last redrive in one line, because its progress leaves the first screen when it ends.
-pub(super) fn last_redrive(redrives: &[Redrive], now: Timestamp) -> Html {
-    let last = redrives.iter().max_by_key(|redrive| redrive.at);
-    let Some(Redrive { state, counts, at, total, .. }) = last.filter(|last| last.state.has_ended()) else {
-        return html! {};
-    };
-    let (tone, result, shown_for) = match state {
-        RedriveState::Halted => ("bad", "halted, because too many messages failed again", FAILURE_SHOWN_FOR),
-        RedriveState::Done if [counts.failed, counts.refused, counts.gone, counts.under_way] == [0; 4] => {
-            ("good", "finished", SUCCESS_SHOWN_FOR)
-        }
-        RedriveState::Done => ("warn", "finished", FAILURE_SHOWN_FOR),
-        _ => ("warn", "was stopped", SUCCESS_SHOWN_FOR),
-    };
-    html! {
-        @if now.since(*at) < shown_for {
-            div class={ "notice " (tone) } data-alert="redrive" {
-                p {
-                    strong { "The last redrive " (result) "." } " "
-                    (number(counts.done.saturating_add(counts.answered))) " of " (count(*total as u64, "message"))
-                    " completed, and " (number(counts.failed)) " failed again. "
-                    @if counts.under_way > 0 { (number(counts.under_way)) " had no outcome yet. " }
-                    @if counts.gone > 0 { (number(counts.gone)) " had already been redriven, archived or deleted. " }
-                    a href="#finished" { "Details" }
-                }
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use einmal::__private::{StoppedConsumer, stopped_consumers};
+use einmal::__private::{STORED_MESSAGES, StoppedConsumer, stopped_consumers};
 use einmal::Scope;
 use einmal::operator::{Pause, Queue, Report, WorkerStatus};
 use maud::{Html, html};
@@ -110,6 +110,10 @@ fn scope_state(reports: &[Report], is_paused: bool) -> Html {
     let unexplained = reports.iter().filter(|report| report.breaker.is_none());
     let mut issues: BTreeSet<_> = unexplained.flat_map(|report| &report.troubles).collect();
     issues.retain(|issue| !is_paused || !issue.contains("the worker is paused"));
+    // An alert has their counts too, with a button instead of their commands.
+    issues.retain(|issue| {
+        !issue.contains(STORED_MESSAGES) || reports.iter().all(|report| report.retries.is_none())
+    });
     let modes: BTreeSet<_> =
         reports.iter().map(|report| &report.mode).filter(|mode| *mode != "enforce").collect();
     html! {
@@ -145,7 +149,7 @@ fn worker_row(report: &Report, is_scope_paused: bool) -> [Html; 9] {
         html! {
             (badge(tone, name))
             small { "mode " (short_text(&report.mode)) }
-            @for issue in &report.troubles { small { (short_text(issue)) } }
+            @for issue in &report.troubles { small { (long_text(issue)) } }
         },
         cell(throughput(std::slice::from_ref(report))),
         cell(number(report.in_flight)),

@@ -1,6 +1,6 @@
 //! The retrying messages of a queue, grouped by error.
 
-use einmal::__private::{describe_holders, stranded_remedy};
+use einmal::__private::stranded_remedy;
 use einmal::Timestamp;
 use einmal::operator::{Retries, RetryGroup};
 use maud::{Html, html};
@@ -8,7 +8,7 @@ use maud::{Html, html};
 use crate::components::{cell, table};
 use crate::context::RequestContext;
 use crate::params::Params;
-use crate::text::{format_duration, long_text, number, relative_time, short_text};
+use crate::text::{format_duration, number, relative_time, short_text};
 
 const MAX_GROUPS: usize = 20;
 
@@ -31,14 +31,17 @@ pub(super) fn card(context: &RequestContext, retries: &Retries, is_destination: 
             },
         ]
     };
+    let holders = Params::new("queue", &counts.queue).with("state", "holding").link("queue");
     let headings = ["Error", "#Messages", "#Held", "#Oldest", "#Next attempt", "#Actions"];
     html! {
         @if !groups.is_empty() || counts.ready + counts.holding > 0 {
             section.card #retries {
-                .heading { h2 { "Retries by error" } span.quiet { (counts.to_string()) } }
+                .heading { h2 { @if groups.is_empty() { "Waiting messages" } @else { "Retries by error" } } span.quiet { (counts.to_string()) } }
                 @if let Some(remedy) = stranded_remedy(counts) { p { "What to do: " (remedy) "." } }
-                @for holder in describe_holders(retries) { p { (long_text(holder)) } }
-                (table(headings, groups.iter().take(MAX_GROUPS).map(row), "None of these messages waits for a retry."))
+                @if counts.holding > 0 {
+                    p.buttons { a.button #holders href={ (holders) "#entries" } { "Show the holding dead letters" } }
+                }
+                @if !groups.is_empty() { (table(headings, groups.iter().take(MAX_GROUPS).map(row), "")) }
                 @if groups.len() > MAX_GROUPS { p.quiet { "These are the largest of " (number(groups.len() as u64)) " groups." } }
                 @if counts.is_estimate { p.quiet { "The numbers come from a sample, which can miss a rare error." } }
             }

@@ -125,7 +125,7 @@ fn every_hint_for_a_holder_with_a_hook_prints_the_redrive_that_runs_it() {
         let complete = "complete-step orders step-a ship --result null";
         // Without `--yes`, a command prints only what precedes its question.
         for (code, command) in
-            [(2, complete), (2, "force orders step-a"), (0, "get step-a"), (0, "stats"), (0, "queue retries")]
+            [(2, complete), (2, "force orders step-a"), (0, "get step-a"), (0, "queue retries")]
         {
             assert_contains(&test.expect_exit(code, command), &[redrive, "on_dead_letter"]);
         }
@@ -155,12 +155,36 @@ fn prompts_say_how_many_held_messages_will_run() {
             ("queue dead-letter orders retry-a", "2 held messages will run now"),
             ("queue dead-letter orders --all", "2 held messages will run now"),
             ("fail orders retry-a", "2 held messages will run now"),
-            ("queue dead-letter orders good-a", "releases no held messages"),
+            ("queue dead-letter orders good-a", "a gap in its key: when \"retry-a\" no longer holds"),
+            ("fail orders good-a", "a gap in its key"),
+            ("redrive", "1 held message will run too"),
             ("archive", "1 held message will run now"),
             ("archive --id invalid-c", "releases no held messages"),
         ] {
             // Without `--yes`, a command prints only what precedes its question.
             assert_contains(&test.expect_exit(2, command), &[expected]);
         }
+        test.expect_exit(0, "pause orders --yes");
+        for command in ["queue dead-letter orders retry-a", "queue dead-letter orders --all", "archive"] {
+            assert_contains(&test.expect_exit(2, command), &["will run when the paused scope is resumed"]);
+        }
+    }
+}
+
+#[test]
+fn held_message_is_shown_with_its_holder_and_is_not_released() {
+    for deployment in deployments() {
+        let test = deploy(&deployment, false, &["retry-a", "good-a", "invalid-b", "good-b"]);
+        for (id, holder) in [("good-a", "retry-a"), ("good-b", "invalid-b")] {
+            let refusal = test.expect_exit(1, &format!("release orders {id} --yes"));
+            assert_contains(&refusal, &[&format!("it is held by \"{holder}\"")]);
+            assert_contains(&test.expect_exit(0, "list released"), &[&format!("held by {holder}")]);
+        }
+        assert_contains(&test.expect_exit(2, "release orders retry-a"), &["a worker runs it"]);
+
+        let holding = test.json(0, "queue list orders --state holding");
+        let dead_letters = test.json(0, "dead-letters --list");
+        assert_eq!(holding[0]["last_error"], dead_letters[0]["error"]);
+        assert_eq!(holding[0]["failed_attempts"], dead_letters[0]["attempts"]);
     }
 }

@@ -56,7 +56,7 @@ fn deploy(test: &mut TestWorker, deployment: &Deployment, retries: DurableRetrie
 }
 
 /// Orders the messages by `field`, or else by their record keys.
-fn deploy_with_order(
+pub(super) fn deploy_with_order(
     test: &mut TestWorker,
     deployment: &Deployment,
     retries: DurableRetries,
@@ -203,7 +203,7 @@ fn follow_overtake_advice(deployment: &Deployment) {
 }
 
 #[test]
-fn both_commands_that_stats_prints_for_a_held_key_release_it() {
+fn both_commands_that_are_printed_for_a_held_key_release_it() {
     for kind in [StoreKind::Sled, StoreKind::Postgres, StoreKind::Redis] {
         let Some(deployment) = Deployment::new(kind) else { continue };
         let mut test = TestWorker::empty();
@@ -213,10 +213,12 @@ fn both_commands_that_stats_prints_for_a_held_key_release_it() {
         }
         let redrive = "redrive --scope orders --id invalid-a";
         let archive = "archive --scope orders --id invalid-b";
-        for command in ["stats", "queue retries"] {
-            let parts = ["\"invalid-a\" holds its key, and 1 message waits", redrive, archive];
-            assert_contains(&test.expect_exit(0, command), &parts);
-        }
+        let holder = "\"invalid-a\" holds its key, and 1 message waits";
+        assert_contains(&test.expect_exit(0, "queue retries"), &[holder, redrive, archive]);
+        let stats = test.expect_exit(0, "stats");
+        assert_contains(&stats, &[holder, "\"invalid-b\" holds its key"]);
+        assert_eq!(stats.matches("What to do: a key continues").count(), 1, "{stats}");
+        assert!(!stats.contains(redrive), "{stats}");
         test.fix();
         test.expect_exit(0, &format!("{redrive} --yes"));
         test.expect_exit(0, &format!("{archive} --yes"));
@@ -257,15 +259,11 @@ fn held_key_is_named_in_the_browser() {
         let server = Server::start(&deployment, &[], Some(TOKEN));
         browser.log_in(&server.url, TOKEN).await;
         browser.click("[data-alert=retrying] a").await;
-        let filter = "--scope orders --id 'invalid-<b>'";
-        let expected = format!(
-            "The dead letter \"invalid-<b>\" holds its key, and 1 message waits behind it. Fix the cause and run \
-             `einmal redrive {filter}`, or skip it with `einmal archive {filter}`."
-        );
-        browser.wait_for_text("#retries > p", &expected).await;
+        browser.wait_for_text("#holders", "Show the holding dead letters").await;
         browser.check_layout("held-key").await;
-        browser.click(".pills [href$=holding]").await;
+        browser.click("#holders").await;
         browser.wait_for_text("#entries .badge", "holding dead letter").await;
+        browser.wait_for_text("#entries [data-label='Last error']", "no such account").await;
     });
 }
 

@@ -15,6 +15,7 @@ use crate::message::format::{EVENT_HEADER, is_unsplit_event};
 use crate::message::id::DedupKey;
 use crate::message::payload;
 use crate::operator::originals::tables;
+use crate::operator::record_key::{KeyMatch, MessageKeys};
 use crate::operator::{Operator, archive};
 use crate::queue_format::{DecodedEntry, StoredDeadLetter, split};
 use crate::store::originals::OriginalTable;
@@ -61,12 +62,11 @@ impl Redaction<'_> {
     /// Returns whether deleting a matching message may destroy an event that does not match.
     fn affects_others(&self, row: &Listed, stored: &StoredDeadLetter) -> bool {
         let delivery = &stored.delivery;
-        let has_key = |key: &bytes::Bytes| self.erasure.record_keys.iter().any(|wanted| wanted.is_key(key));
         let is_own_id = |key| {
             self.is_named_by(&key) || stored.metadata.is_operation && self.matched_in_steps.contains(&key)
         };
         if self.erasure.whole_messages
-            || delivery.key().is_some_and(has_key)
+            || self.compare_record_keys(&MessageKeys::new(delivery, &row.body)) == KeyMatch::Exact
             || stored.message_key().is_some_and(is_own_id)
         {
             return false;
@@ -126,7 +126,7 @@ impl Operator {
         if let Some(stored) = &mut stored {
             split::load(&self.store, queue.as_str(), &mut stored.delivery).await?;
         }
-        let matches = redaction.is_in_message(row, stored.as_ref(), note);
+        let matches = redaction.is_in_message((queue, row), stored.as_ref(), note);
         let SplitMessages { matching, staying, .. } = &redaction.split_messages;
         let hash = stored.as_ref().and_then(message_hash).filter(|hash| matching.contains(hash));
         Ok(match (matches, hash) {
@@ -167,7 +167,7 @@ impl Operator {
                         continue;
                     };
                     split::load(&self.store, queue.as_str(), &mut stored.delivery).await?;
-                    if search.is_in_message(&row, Some(&stored), &[]) {
+                    if search.is_in_message((&queue, &row), Some(&stored), &[]) {
                         found.matching.insert(hash);
                     } else if !(erasure.whole_messages && is_removable) {
                         found.staying.insert(hash);

@@ -4,11 +4,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, PoisonError};
 
 use super::events::SplitMessages;
-use super::{Erasure, ErasureReport, Obstacle, Occurrence};
+use super::{Erasure, ErasureReport, MatchedBy, Obstacle, Occurrence};
 use crate::dead_letter::hook;
 use crate::error::{ELLIPSIS, InvalidSetting, MAX_REASON_LEN};
 use crate::message::delivery::KeptOriginal;
 use crate::message::id::DedupKey;
+use crate::operator::record_key::{KeyMatch, MessageKeys};
 use crate::operator::redrive::MAX_CAUSE_CHARS;
 use crate::operator::spelling::Found;
 use crate::operator::{Actor, MAX_SELECTION, Report};
@@ -50,6 +51,8 @@ pub(crate) struct Redaction<'a> {
     pub(crate) descriptions: Vec<String>,
     /// Whether a text was within a longer word since the last call of `end_place`.
     is_near: bool,
+    /// Whether the last message that was searched differs from a match only in the case of its key.
+    has_key_in_other_case: bool,
     /// The last long text that was searched, and the result. All events of a message have the same payload.
     last_search: Mutex<(Vec<u8>, Found)>,
 }
@@ -67,6 +70,7 @@ impl<'a> Redaction<'a> {
             split_messages: SplitMessages::default(),
             descriptions: Vec::new(),
             is_near: false,
+            has_key_in_other_case: false,
             last_search: Mutex::default(),
         }
     }
@@ -105,13 +109,14 @@ impl<'a> Redaction<'a> {
         false
     }
 
-    /// Reports the place that was just searched, if it has a text within a longer word.
+    /// Reports the place that was just searched, if it is a near match.
     pub(crate) fn end_place(&mut self, name: impl FnOnce() -> String) {
-        if std::mem::take(&mut self.is_near) {
-            self.report.within_words += 1;
-            if self.report.near_matches.len() < MAX_NEAR_MATCHES {
-                self.report.near_matches.push(name());
-            }
+        let is_within_word = std::mem::take(&mut self.is_near);
+        let has_other_case = std::mem::take(&mut self.has_key_in_other_case);
+        self.report.within_words += u64::from(is_within_word);
+        if (is_within_word || has_other_case) && self.report.near_matches.len() < MAX_NEAR_MATCHES {
+            let remark = if has_other_case { ", whose key differs only in case" } else { "" };
+            self.report.near_matches.push(name() + remark);
         }
     }
 
@@ -147,7 +152,7 @@ impl<'a> Redaction<'a> {
     /// Searches every field of a queue entry or dead letter, and a job's progress `note`.
     pub(super) fn is_in_message(
         &mut self,
-        row: &Listed,
+        (queue, row): (&QueueName, &Listed),
         stored: Option<&StoredDeadLetter>,
         note: &[u8],
     ) -> bool {
@@ -158,8 +163,9 @@ impl<'a> Redaction<'a> {
         if own_key.iter().chain(&failed_key).any(|key| self.matched_in_steps.contains(key)) {
             return true;
         }
+        let keys = MessageKeys::read(queue, &row.body);
         let mut parts = vec![note];
-        let mut keys = Vec::<&[u8]>::new();
+        parts.extend(keys.plain());
         parts.extend(row.history.last_error.iter().map(String::as_bytes));
         if let Some(content) = &content {
             for (name, value) in &content.headers {
@@ -170,7 +176,6 @@ impl<'a> Redaction<'a> {
                 });
             }
             parts.extend(content.attributes.iter().map(|(_, value)| value.as_bytes()));
-            keys.extend(content.ordering_key.as_deref());
         }
         match (&stored, &content) {
             (Some(stored), _) => {
@@ -184,17 +189,40 @@ impl<'a> Redaction<'a> {
                 parts.extend(stored.delivery.payload().map(|payload| &**payload));
                 parts.extend(stored.delivery.part().map(|part| &*part.data));
                 parts.extend(stored.delivery.decoded_json().map(|json| &**json));
-                keys.extend(stored.delivery.key().map(|key| &**key));
             }
             (None, Some(outgoing)) => {
                 parts.extend(outgoing.payload.as_deref());
                 parts.extend(outgoing.address.iter().map(String::as_bytes));
-                keys.extend(outgoing.key.as_deref());
             }
             (None, None) => parts.push(&row.body),
         }
-        let mut wanted = self.erasure.record_keys.iter().chain(&self.erasure.texts);
-        wanted.any(|wanted| keys.iter().any(|key| wanted.is_key(key))) || self.is_in(&[parts, keys].concat())
+        let key_match = self.compare_record_keys(&keys);
+        let matches = key_match == KeyMatch::Exact || self.has_text_as_key(&keys) || self.is_in(&parts);
+        self.has_key_in_other_case = !matches && key_match == KeyMatch::OtherCase;
+        matches
+    }
+
+    pub(super) fn compare_record_keys(&self, keys: &MessageKeys) -> KeyMatch {
+        self.erasure.record_keys.iter().map(|wanted| wanted.compare(keys)).max().unwrap_or_default()
+    }
+
+    /// A text ignores case, even in a key.
+    fn has_text_as_key(&self, keys: &MessageKeys) -> bool {
+        self.erasure.texts_as_keys.iter().any(|text| text.compare(keys) != KeyMatch::None)
+    }
+
+    /// Returns by which part a matching entry or dead letter with this `key` matches.
+    pub(in crate::operator) fn matched_by(
+        &self,
+        (queue, body): (&QueueName, &[u8]),
+        key: Option<&DedupKey>,
+    ) -> MatchedBy {
+        let keys = MessageKeys::read(queue, body);
+        let is_named = key.is_some_and(|key| self.is_named_by(key))
+            || self.compare_record_keys(&keys) == KeyMatch::Exact
+            || self.has_text_as_key(&keys)
+            || keys.plain().any(|key| self.has_text(key));
+        if is_named { MatchedBy::IdOrKey } else { MatchedBy::Content }
     }
 
     /// Returns whether `key` is that of an erased message.
@@ -256,14 +284,40 @@ impl<'a> Redaction<'a> {
         if self.find(name.as_bytes()) == Found::Nowhere { format!("\"{name}\"") } else { ERASED.to_owned() }
     }
 
-    pub(crate) fn list(&mut self, name: String, obstacle: Option<Obstacle>) {
-        if self.report.examples.iter().filter(|other| other.obstacle == obstacle).count() < MAX_EXAMPLES {
-            self.report.examples.push(Occurrence { name, obstacle });
-        }
+    /// Adds something that is erased to the report's examples.
+    pub(in crate::operator) fn list(&mut self, name: String, matched_by: MatchedBy) {
+        self.add_example(Occurrence { name, obstacle: None, count: 1, matched_by });
     }
 
     pub(crate) fn leave(&mut self, name: String, obstacle: Obstacle) {
         self.report.remaining += 1;
-        self.list(name, Some(obstacle));
+        self.add_example(Occurrence {
+            name,
+            obstacle: Some(obstacle),
+            count: 1,
+            matched_by: MatchedBy::IdOrKey,
+        });
+    }
+
+    fn add_example(&mut self, example: Occurrence) {
+        let examples = &mut self.report.examples;
+        let obstacle = example.obstacle;
+        let is_same = |other: &&mut Occurrence| {
+            other.name == example.name && other.obstacle == obstacle && other.matched_by == example.matched_by
+        };
+        if let Some(same) = examples.iter_mut().find(is_same) {
+            same.count += 1;
+            return;
+        }
+        let index = match example.matched_by {
+            MatchedBy::Content => examples.partition_point(|other| other.matched_by == MatchedBy::Content),
+            MatchedBy::IdOrKey => examples.len(),
+        };
+        examples.insert(index, example);
+        let mut count = 0;
+        examples.retain(|other| {
+            count += usize::from(other.obstacle == obstacle);
+            other.obstacle != obstacle || count <= MAX_EXAMPLES
+        });
     }
 }

@@ -6,6 +6,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::waits::Reason;
 
+/// How the health issues begin that repeat a worker's [`RetryCounts`].
+pub const STORED_MESSAGES: &str = "messages wait in the store";
+
 /// The messages of one queue that wait in the store. `Display` gives their numbers and ages, and what they wait for.
 ///
 /// In a consumer's queue, each message is either retrying, postponed, a holding dead letter, held or ready.

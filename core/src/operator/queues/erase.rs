@@ -56,7 +56,7 @@ impl Operator {
                 } else {
                     redaction.report.cancelled += 1;
                     redaction.release_original(queue, &body);
-                    redaction.list(name, None);
+                    redaction.list(name, redaction.matched_by((queue, &body), key.as_ref()));
                 }
                 redaction.add_key(key)?;
             }

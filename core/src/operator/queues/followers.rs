@@ -1,14 +1,19 @@
-//! Counts the held messages that an action releases, for its confirmation.
+//! Counts the held messages that an action affects, for its confirmation.
 //!
 //! A store's own count can stop at 100, and misses the jobs that no worker has reached, so the queue is read.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::ops::AddAssign;
 
 use super::blocked::BlockedScan;
+use super::holders::holder_key;
 use super::{MAX_PAGE_SIZE, StoredEntry, user_queue};
 use crate::error::StoreError;
+use crate::message::id::DedupKey;
+use crate::operator::index::message_hash;
 use crate::operator::redrive::in_flight::OpenPlans;
-use crate::operator::{DeadLetterInfo, DeadLetterKind, Operator, Result, Selection};
+use crate::operator::search::{Query, Reader};
+use crate::operator::{DeadLetterInfo, Filter, Operator, Result, Selection};
 use crate::store::queue::QueueName;
 
 /// How much of a queue is read to find the followers.
@@ -16,38 +21,89 @@ const MAX_ENTRIES: usize = 10_000;
 const MAX_BYTES: usize = 64 << 20;
 
 /// A number of held messages.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Followers {
-    pub(super) count: u64,
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Followers {
+    /// The number.
+    pub count: u64,
     /// Whether the queue was too long to count all of them.
-    pub(super) is_minimum: bool,
+    pub is_minimum: bool,
+}
+
+impl AddAssign for Followers {
+    fn add_assign(&mut self, other: Self) {
+        self.count += other.count;
+        self.is_minimum |= other.is_minimum;
+    }
 }
 
 impl Followers {
-    fn describe_release(self) -> String {
-        let Self { count, is_minimum } = self;
-        let at_least = if is_minimum { "At least " } else { "" };
-        match count {
-            0 if is_minimum => {
-                "Any held messages will run now. The queue is too long to count them.".to_owned()
+    /// Begins a sentence, unless there are none.
+    fn subject(self) -> Option<String> {
+        let at_least = if self.is_minimum { "At least " } else { "" };
+        match self.count {
+            0 => {
+                self.is_minimum.then(|| "Any held messages, which the queue is too long to count,".to_owned())
             }
-            0 => "This releases no held messages.".to_owned(),
-            1 => format!("{at_least}1 held message will run now, out of order. This can't be undone."),
-            _ => format!("{at_least}{count} held messages will run now, out of order. This can't be undone."),
+            1 => Some(format!("{at_least}1 held message")),
+            count => Some(format!("{at_least}{count} held messages")),
         }
     }
 }
 
-/// Says how many held messages run when an operator dead-letters or cancels an [entry](Operator::entry).
+/// The held messages that an action releases.
+#[derive(Default)]
+struct Release {
+    now: Followers,
+    after_pause: Followers,
+}
+
+impl Release {
+    /// Adds the `followers` of `heads`, which are first entries in `queue`.
+    async fn add(
+        &mut self,
+        operator: &Operator,
+        (queue, heads): (&QueueName, &[StoredEntry]),
+        followers: Followers,
+    ) -> Result<()> {
+        // A relay ignores a pause.
+        let is_paused = heads.iter().any(|head| !head.is_for_destination())
+            && operator.pauses().await?.iter().any(|pause| pause.holds_queue(queue.as_str()));
+        *(if is_paused { &mut self.after_pause } else { &mut self.now }) += followers;
+        Ok(())
+    }
+
+    fn describe(&self) -> String {
+        let parts = [(self.now, "now"), (self.after_pause, "when the paused scope is resumed")];
+        let sentence = |(followers, when): (Followers, &str)| {
+            Some(format!("{} will run {when}, out of order. ", followers.subject()?))
+        };
+        match parts.into_iter().filter_map(sentence).collect::<String>() {
+            sentences if sentences.is_empty() => "This releases no held messages.".to_owned(),
+            sentences => sentences + "This can't be undone.",
+        }
+    }
+}
+
+/// Says what happens to the later messages of its key when an operator dead-letters or cancels an
+/// [entry](Operator::entry).
 ///
 /// # Errors
 /// See [`Operator::entry`].
 pub async fn describe_release_by_entry(operator: &Operator, queue: &str, entry: &str) -> Result<String> {
     let queue = user_queue(queue)?;
-    let stored = operator.find_entry(&queue, entry).await?.map(|inspected| inspected.stored);
+    let inspected = operator.find_entry(&queue, entry).await?;
+    if let Some(holder) = inspected.as_ref().and_then(|inspected| inspected.entry.held_by.as_ref()) {
+        return Ok(format!(
+            "This leaves a gap in its key: when {holder:?} no longer holds the key, any later messages run without this \
+             one."
+        ));
+    }
+    let stored = inspected.map(|inspected| inspected.stored);
     let heads = Vec::from_iter(stored.filter(|stored| stored.block.is_some() && !stored.is_placeholder()));
     let followers = operator.read_followers(&queue, &heads, drop).await?;
-    Ok(followers.describe_release())
+    let mut release = Release::default();
+    release.add(operator, (&queue, &heads), followers).await?;
+    Ok(release.describe())
 }
 
 /// Says how many held messages run when an operator dead-letters a group, or else all retrying messages.
@@ -68,7 +124,9 @@ pub async fn describe_release_by_group(
     }
     let mut followers = operator.read_followers(&queue, &heads, drop).await?;
     followers.is_minimum |= !scan.is_complete();
-    Ok(followers.describe_release())
+    let mut release = Release::default();
+    release.add(operator, (&queue, &heads), followers).await?;
+    Ok(release.describe())
 }
 
 /// Says how many held messages run when an operator archives `selection`.
@@ -76,58 +134,126 @@ pub async fn describe_release_by_group(
 /// # Errors
 /// When the store fails.
 pub async fn describe_release_by_archive(operator: &Operator, selection: &Selection) -> Result<String> {
+    let mut release = Release::default();
+    for (queue, part) in &selection.parts {
+        let (heads, followers) = operator.followers_of_dead_letters(queue, part.numbers()).await?;
+        release.add(operator, (queue, &heads), followers).await?;
+    }
+    Ok(release.describe())
+}
+
+/// Says how many messages the dead letters of `selection` hold, if they hold any.
+///
+/// # Errors
+/// When the store fails.
+pub async fn describe_held_by_redrive(operator: &Operator, selection: &Selection) -> Result<Option<String>> {
     let mut total = Followers::default();
     for (queue, part) in &selection.parts {
-        let followers = operator.followers_of_dead_letters(queue, part.numbers()).await?;
-        total.count += followers.count;
-        total.is_minimum |= followers.is_minimum;
+        total += operator.followers_of_dead_letters(queue, part.numbers()).await?.1;
     }
-    Ok(total.describe_release())
+    Ok(total.subject().map(|subject| {
+        format!(
+            "{subject} will run too, each when the dead letter that holds its key has succeeded. The redrive's counts \
+             leave them out, even if they fail."
+        )
+    }))
+}
+
+/// Counts the messages that the dead letters which match `filter` hold, by the [ID](crate::operator::Group::id) of their
+/// group.
+///
+/// # Errors
+/// When the store fails.
+pub async fn count_held_by_group(operator: &Operator, filter: &Filter) -> Result<HashMap<String, Followers>> {
+    let mut groups = HashMap::<_, Followers>::new();
+    let with_entries = operator.queues_with_entries().await?;
+    if filter.archived || with_entries.is_empty() {
+        return Ok(groups);
+    }
+    for matches in operator.find_matches(&Query::new(filter)).await? {
+        let queue = &matches.view.queue;
+        if !with_entries.contains(queue) {
+            continue;
+        }
+        let mut placeholders = Placeholders::read(operator, queue).await?;
+        let hashes: HashSet<_> =
+            placeholders.by_key.keys().map(|key| message_hash(key.id().as_str())).collect();
+        let candidates = matches.summaries().filter(|(_, summary)| hashes.contains(&summary.row.message));
+        let positions: Vec<_> = candidates.map(|(position, _)| position).collect();
+        let mut reader = Reader::new(operator, &matches.view, &positions).with_payloads(false);
+        let mut heads = Vec::new();
+        let mut group_of_order = HashMap::new();
+        for position in positions {
+            let Some(dead_letter) = reader.read(position).await? else { continue };
+            let Some(head) = placeholders.take(&dead_letter) else { continue };
+            group_of_order.insert(head.order(), dead_letter.group());
+            heads.push(head);
+        }
+        let count = |follower: StoredEntry| {
+            if let Some(group) = group_of_order.get(&follower.order()) {
+                groups.entry(group.clone()).or_default().count += 1;
+            }
+        };
+        let is_minimum =
+            operator.read_followers(queue, &heads, count).await?.is_minimum || placeholders.is_partial;
+        for group in group_of_order.into_values() {
+            groups.entry(group).or_default().is_minimum |= is_minimum;
+        }
+    }
+    Ok(groups)
+}
+
+/// The placeholders of a queue, by the keys of their dead letters.
+struct Placeholders {
+    by_key: HashMap<DedupKey, StoredEntry>,
+    /// Whether the queue has too many blocked keys to read all of them.
+    is_partial: bool,
+}
+
+impl Placeholders {
+    async fn read(operator: &Operator, queue: &QueueName) -> Result<Self, StoreError> {
+        let mut by_key = HashMap::new();
+        let mut scan = BlockedScan::for_query(operator, queue, None);
+        while let Some(page) = scan.next().await? {
+            by_key.extend(page.into_iter().filter_map(|first| Some((first.holder_key(queue)?, first))));
+        }
+        Ok(Self { by_key, is_partial: !scan.is_complete() })
+    }
+
+    fn take(&mut self, dead_letter: &DeadLetterInfo) -> Option<StoredEntry> {
+        self.by_key.remove(&holder_key(dead_letter)?)
+    }
 }
 
 impl Operator {
+    /// Returns the placeholders of the dead letters with these `numbers`, and counts the entries behind them.
     async fn followers_of_dead_letters(
         &self,
         queue: &QueueName,
         mut numbers: Vec<u64>,
-    ) -> Result<Followers, StoreError> {
-        let mut placeholders = HashMap::new();
-        let mut scan = BlockedScan::for_query(self, queue, None);
-        while let Some(page) = scan.next().await? {
-            for first in page {
-                if let Some(key) = first.holder_key(queue) {
-                    placeholders
-                        .insert((key.scope().as_str().to_owned(), key.id().as_str().to_owned()), first);
-                }
-            }
-        }
-        let is_minimum = !scan.is_complete();
-        if placeholders.is_empty() {
-            return Ok(Followers { count: 0, is_minimum });
+    ) -> Result<(Vec<StoredEntry>, Followers), StoreError> {
+        let mut placeholders = Placeholders::read(self, queue).await?;
+        let mut heads = Vec::new();
+        if placeholders.by_key.is_empty() {
+            return Ok((heads, Followers { count: 0, is_minimum: placeholders.is_partial }));
         }
 
-        // A dead letter that a redrive is running is not archived.
+        // No action changes a dead letter that a redrive is running.
         let in_flight = OpenPlans::read(self, queue).await?.in_flight(self).await?;
         let is_truncated = numbers.len() > MAX_ENTRIES;
         numbers.truncate(MAX_ENTRIES);
+        numbers.retain(|number| !in_flight.contains(number));
         let mut rows = self.rows_by_number(queue, numbers.clone()).with_payloads(false);
-        let mut heads = Vec::new();
         for number in numbers {
-            if placeholders.is_empty() {
+            if placeholders.by_key.is_empty() {
                 break;
             }
             let Some(row) = rows.seek(number).await? else { continue };
-            let (dead_letter, _) = DeadLetterInfo::read(queue, &row, self.now());
-            // A conflict has the same ID.
-            let may_hold = dead_letter.kind == DeadLetterKind::Operation || dead_letter.key.is_none();
-            if may_hold && !in_flight.contains(&number) {
-                let key = (dead_letter.scope.clone(), dead_letter.message_id().to_owned());
-                heads.extend(placeholders.remove(&key));
-            }
+            heads.extend(placeholders.take(&DeadLetterInfo::read(queue, &row, self.now()).0));
         }
-        let followers = self.read_followers(queue, &heads, drop).await?;
-        let may_miss_holders = is_minimum || (is_truncated && !placeholders.is_empty());
-        Ok(Followers { is_minimum: may_miss_holders || followers.is_minimum, ..followers })
+        let mut followers = self.read_followers(queue, &heads, drop).await?;
+        followers.is_minimum |= placeholders.is_partial || is_truncated && !placeholders.by_key.is_empty();
+        Ok((heads, followers))
     }
 
     /// Counts the entries behind `heads`, which are first entries of blocked keys, and passes those it reads to `visit`.

@@ -1,15 +1,16 @@
 //! Finds a blocked ordering key, by its value or by the message that holds it, and lists the messages of that key.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::slice;
 
 use super::blocked::BlockedScan;
 use super::{QueueEntry, StoredEntry, user_queue};
 use crate::error::StoreError;
 use crate::message::id::{DedupKey, Scope};
-use crate::operator::{ContentFilter, Operator, Result, join_calls};
+use crate::operator::{ContentFilter, Key, Operator, Result, join_calls};
+use crate::store::State;
 use crate::store::queue::QueueName;
-use crate::store::system_tables::{is_consumer_queue, is_queue_of};
+use crate::store::system_tables::{is_consumer_queue, is_job_queue, is_queue_of};
 
 /// The most held messages of one key that are listed.
 const MAX_LISTED: usize = 20;
@@ -44,7 +45,7 @@ pub async fn find_held_keys(
     if !operator.has_queue() {
         return Ok(found);
     }
-    let matching = operator.matching(ContentFilter::default().exact_key(ordering_key));
+    let matching = operator.matching(ContentFilter::default().record_key(ordering_key));
     for queue in operator.queues_with_entries().await? {
         // Only a queue of jobs has the entries of several scopes.
         if is_consumer_queue(&queue) && scope.is_some_and(|scope| !is_queue_of(queue.as_str(), scope)) {
@@ -75,6 +76,42 @@ pub async fn find_held_by(operator: &Operator, queue: &str, key: &DedupKey) -> R
     let mut found = operator.held_keys(&queue, 1, is_wanted).await?;
     found.retain(|held_key| held_key.count > 0);
     Ok(found)
+}
+
+/// Returns whether the message of `key` waits in one of the store's queues, which then decides when it runs.
+#[must_use]
+pub fn waits_in_store(key: &Key) -> bool {
+    key.state == State::Released && key.expires_at.is_none()
+}
+
+/// Returns the holder of each of `keys` that is held. It reads at most 10,000 entries of each queue.
+///
+/// # Errors
+/// When the store fails.
+pub async fn find_holders(operator: &Operator, keys: &[Key]) -> Result<HashMap<DedupKey, DedupKey>> {
+    let wanted: HashSet<_> = keys.iter().filter(|key| waits_in_store(key)).map(|key| &key.key).collect();
+    let mut holders = HashMap::new();
+    if wanted.is_empty() {
+        return Ok(holders);
+    }
+    for queue in operator.queues_with_entries().await? {
+        if !is_job_queue(&queue) && !wanted.iter().any(|key| is_queue_of(queue.as_str(), key.scope())) {
+            continue;
+        }
+        let mut heads = Vec::new();
+        let mut scan = BlockedScan::for_query(operator, &queue, None);
+        while let Some(mut page) = scan.next().await? {
+            heads.append(&mut page);
+        }
+        let by_order: HashMap<_, _> =
+            heads.iter().filter_map(|head| Some((head.order(), head.lookup_key(&queue)?))).collect();
+        let add = |follower: StoredEntry| {
+            let holder = by_order.get(&follower.order()).cloned();
+            holders.extend(follower.key.filter(|key| wanted.contains(key)).zip(holder));
+        };
+        operator.read_followers(&queue, &heads, add).await?;
+    }
+    Ok(holders)
 }
 
 impl Operator {
@@ -110,7 +147,8 @@ impl Operator {
         let followers = self.read_followers(queue, slice::from_ref(&head), list).await?;
         let store_time = self.call(self.store.store_time()).await?;
         let in_flight = HashSet::new();
-        let holder = self.inspect_entry(queue, head, store_time, &in_flight).await?.entry;
+        let mut holder = self.inspect_entry(queue, head, store_time, &in_flight).await?.entry;
+        self.describe_placeholders(slice::from_mut(&mut holder)).await?;
         let calls = listed
             .into_iter()
             .map(|stored| self.inspect_entry(queue, stored, store_time, &in_flight))

@@ -6,13 +6,14 @@ use std::fmt;
 use std::time::Duration;
 
 use super::blocked::BlockedScan;
-use super::{Retries, StoredEntry, key_in_queue, shell_word, user_queue};
+use super::{QueueEntry, Retries, StoredEntry, key_in_queue, shell_word, user_queue};
 use crate::claim::{Phase, Record};
 use crate::error::StoreError;
-use crate::message::id::DedupKey;
+use crate::message::id::{DedupKey, MessageId, Scope};
 use crate::message::stand_in::StandInId;
 use crate::operator::exclusions::Exclusions;
-use crate::operator::{DeadLetterKind, Filter, Operator, Result};
+use crate::operator::search::Query;
+use crate::operator::{DeadLetterInfo, DeadLetterKind, Filter, Operator, Result};
 use crate::queue_format::FOREIGN;
 use crate::store::missing_response;
 use crate::store::queue::{Counts, Listed, QueueName};
@@ -52,27 +53,37 @@ pub(crate) struct Holder {
     is_running: bool,
 }
 
+impl Holder {
+    fn describe_state(&self) -> String {
+        let id = self.key.id().as_str();
+        let waiting = match self.followers {
+            1 => "1 message waits".to_owned(),
+            count => format!("{count} messages wait"),
+        };
+        let state = match self.is_running {
+            true => "is running again. It holds its key until it succeeds",
+            false => "holds its key",
+        };
+        format!("The dead letter {id:?} {state}, and {waiting} behind it.")
+    }
+}
+
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.key.id().as_str();
         let scope_word = shell_word(self.key.scope().as_str());
         let id_word = shell_word(id);
         let filter = format!("--scope {scope_word} --id {id_word}");
-        let waiting = match self.followers {
-            1 => "1 message waits".to_owned(),
-            count => format!("{count} messages wait"),
-        };
+        f.write_str(&self.describe_state())?;
         if self.is_running {
             return write!(
                 f,
-                "The dead letter {id:?} is running again. It holds its key until it succeeds, and {waiting} behind it. \
-                 To skip it, run `einmal fail {scope_word} {id_word}`, and then `einmal archive {filter}`."
+                " To skip it, run `einmal fail {scope_word} {id_word}`, and then `einmal archive {filter}`."
             );
         }
         write!(
             f,
-            "The dead letter {id:?} holds its key, and {waiting} behind it. Fix the cause and run `einmal redrive \
-             {filter}{}`, or skip it with `einmal archive {filter}`.",
+            " Fix the cause and run `einmal redrive {filter}{}`, or skip it with `einmal archive {filter}`.",
             self.exclusions.flags()
         )?;
         if StandInId::parse(id).is_some() {
@@ -87,6 +98,19 @@ impl fmt::Display for Holder {
 
 fn is_running(record: &Record) -> bool {
     record.is_accepted() && matches!(record.phase, Phase::Released { .. } | Phase::InProgress { .. })
+}
+
+/// Returns the key of the placeholder that stands for `dead_letter`, if that can hold an ordering key.
+#[must_use]
+pub fn holder_key(dead_letter: &DeadLetterInfo) -> Option<DedupKey> {
+    match &dead_letter.key {
+        _ if dead_letter.is_archived => None,
+        // A conflict has the key of another message.
+        Some(key) => (dead_letter.kind == DeadLetterKind::Operation).then(|| key.clone()),
+        None => {
+            Some(DedupKey::new(Scope::stored(&dead_letter.scope)?, MessageId::new(&dead_letter.id).ok()?))
+        }
+    }
 }
 
 impl StoredEntry {
@@ -125,6 +149,12 @@ impl Retries {
         self.holders.truncate(MAX_NAMED);
     }
 
+    fn describe_other_holders(&self) -> Option<String> {
+        let others = self.counts.holding.saturating_sub(self.holders.len() as u64);
+        let queue = shell_word(&self.counts.queue);
+        (others > 0).then(|| format!("`einmal queue list {queue} --state holding` shows {others} more."))
+    }
+
     /// The payload of an outbox message can't be replaced.
     fn correction_advice(&self) -> Option<&'static str> {
         let has_dead_letter = self.holders.iter().any(|holder| !holder.is_running);
@@ -132,26 +162,45 @@ impl Retries {
     }
 }
 
-/// Describes the dead letters that hold the most messages, and says if there are more.
+/// Describes the dead letters that hold the most messages, each with the commands that release its key.
 #[must_use]
 pub fn describe_holders(retries: &Retries) -> Vec<String> {
-    let others = retries.counts.holding.saturating_sub(retries.holders.len() as u64);
-    let queue = shell_word(&retries.counts.queue);
-    let more =
-        (others > 0).then(|| format!("`einmal queue list {queue} --state holding` shows {others} more."));
     let correction = retries.correction_advice().map(str::to_owned);
-    retries.holders.iter().map(Holder::to_string).chain(more).chain(correction).collect()
+    retries
+        .holders
+        .iter()
+        .map(Holder::to_string)
+        .chain(retries.describe_other_holders())
+        .chain(correction)
+        .collect()
 }
 
-/// Describes the dead letters of `queue` that hold their keys, from a sample that is small enough to read every second.
+/// Names the dead letters of `queues` that hold their keys, and says once what to do. Its samples are small enough to
+/// read every second.
 ///
 /// # Errors
-/// When the store fails, or the queue's name is invalid.
-pub async fn sample_holders(operator: &Operator, queue: &str) -> Result<Vec<String>> {
+/// When the store fails.
+pub async fn sample_holders(operator: &Operator, queues: &[&str]) -> Result<Vec<String>> {
     let all = operator.store.all_counts().await?;
-    let mut retries = operator.sample_retries(&all, &user_queue(queue)?).await?;
-    operator.inspect_holders(&mut retries).await;
-    Ok(describe_holders(&retries))
+    let mut lines = Vec::new();
+    let mut advice = None;
+    let mut correction = None;
+    for queue in queues {
+        let mut retries = match operator.sample_retries(&all, &user_queue(queue)?).await {
+            Ok(retries) => retries,
+            Err(error) => {
+                lines.push(format!("The held keys of {queue:?} can't be read: {error}."));
+                continue;
+            }
+        };
+        operator.inspect_holders(&mut retries).await;
+        lines.extend(retries.holders.iter().map(Holder::describe_state));
+        lines.extend(retries.describe_other_holders());
+        advice = advice.or_else(|| retries.holders.first().map(|_| format!("What to do: {HOLDER_ADVICE}.")));
+        correction = correction.or(retries.correction_advice());
+    }
+    lines.extend(advice.into_iter().chain(correction.map(str::to_owned)));
+    Ok(lines)
 }
 
 impl Operator {
@@ -173,11 +222,33 @@ impl Operator {
         let scope = Some(holder.key.scope().as_str().to_owned());
         let ids = vec![holder.key.id().as_str().to_owned()];
         let mut found = self.dead_letters(&Filter { scope, ids, ..Filter::default() }, MAX_SAME_ID).await?;
-        // A conflict has the same ID.
-        found
-            .retain(|dead_letter| dead_letter.kind == DeadLetterKind::Operation || dead_letter.key.is_none());
+        found.retain(|dead_letter| holder_key(dead_letter).is_some());
         if let Some(newest) = found.iter().max_by_key(|dead_letter| dead_letter.at) {
             holder.exclusions = Exclusions::new(newest, self.now());
+        }
+        Ok(())
+    }
+
+    /// Gives each placeholder among `entries` the error and the attempts of its dead letter, because its own say nothing.
+    pub(super) async fn describe_placeholders(&self, entries: &mut [QueueEntry]) -> Result<(), StoreError> {
+        let keys = entries.iter().filter_map(|entry| entry.holder_key.as_ref());
+        let ids: Vec<_> = keys.map(|key| key.id().as_str().to_owned()).collect();
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let operator = Self { content: None, omits_payloads: true, ..self.clone() };
+        let filter = Filter { ids, ..Filter::default() };
+        let matches = Box::pin(operator.find_matches(&Query::new(&filter))).await?;
+        let mut found = Box::pin(operator.read_list(matches)).await?;
+        found.sort_by_key(|dead_letter| dead_letter.at);
+        let newest: HashMap<_, _> =
+            found.iter().filter_map(|found| Some((holder_key(found)?, found))).collect();
+        for entry in entries {
+            if let Some(dead_letter) = entry.holder_key.as_ref().and_then(|key| newest.get(key)) {
+                entry.last_error =
+                    Some(dead_letter.error.clone().unwrap_or_else(|| dead_letter.reason.clone()));
+                entry.failed_attempts = dead_letter.attempts;
+            }
         }
         Ok(())
     }

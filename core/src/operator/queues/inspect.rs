@@ -155,7 +155,8 @@ impl Operator {
         store_time: Timestamp,
         in_flight: &HashSet<Attempt>,
     ) -> Result<Inspected, StoreError> {
-        let (stored, held_by) = self.place_in_order(queue, stored).await?;
+        let (stored, holder) = self.place_in_order(queue, stored).await?;
+        let held_by = holder.as_ref().map(StoredEntry::id);
         let Listed { id, body, age, history, .. } = &stored.listed;
         let (record, note) = match &stored.claimed_key {
             Some(key) => (
@@ -200,23 +201,24 @@ impl Operator {
             dead_letter_pending: record.as_ref().is_some_and(|record| matches!(record.phase, Phase::Owed(_))),
             held_by,
             holder_key: stored.holder_key(queue),
+            held_by_key: holder.and_then(|holder| holder.lookup_key(queue)),
         };
         Ok(Inspected { stored, entry, record, kind, waits_for_consumer })
     }
 
     /// Looks up whether the ordering key of a due entry is blocked. The key's first entry is returned with its block,
-    /// and a later one with the ID of the first.
-    async fn place_in_order(
+    /// and a later one with the first.
+    pub(super) async fn place_in_order(
         &self,
         queue: &QueueName,
         stored: StoredEntry,
-    ) -> Result<(StoredEntry, Option<String>), StoreError> {
+    ) -> Result<(StoredEntry, Option<StoredEntry>), StoreError> {
         if stored.block.is_some() || !stored.delay.is_zero() {
             return Ok((stored, None));
         }
         Ok(match self.first_entry(queue, stored.order()).await? {
             Some(first) if first.listed.number == stored.listed.number => (first, None),
-            first => (stored, first.as_ref().map(StoredEntry::id)),
+            first => (stored, first),
         })
     }
 }

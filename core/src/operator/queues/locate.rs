@@ -38,6 +38,15 @@ pub const fn entry_of(message: &StoredMessage) -> Option<&QueueEntry> {
     message.any_entry.as_ref()
 }
 
+/// Returns why a message with this `history` can't be [released](crate::operator::Decision::Release), if it is held.
+#[must_use]
+pub fn refusal_to_release(history: &KeyHistory) -> Option<String> {
+    let holder = entry_of(history.stored.as_ref()?)?.held_by.as_ref()?;
+    Some(format!(
+        "it is held by {holder:?}, an earlier message of its ordering key; resolve that message first"
+    ))
+}
+
 /// The result of [`find_waiting`].
 #[derive(Debug, Default)]
 pub struct WaitingMessages {
@@ -154,6 +163,21 @@ impl Operator {
             true => Sent::ToDestination,
             false => Sent::ToWorker { refusal_to_fail: stored.refusal_to_fail(None) },
         }))
+    }
+
+    /// Returns whether the message of `key`, which has this `record`, is held behind another of its ordering key.
+    pub(in crate::operator) async fn is_held(
+        &self,
+        key: &DedupKey,
+        record: &Record,
+    ) -> Result<bool, StoreError> {
+        if !record.is_accepted() {
+            return Ok(false);
+        }
+        let located =
+            self.locate(key, Some(record), ReadLimit::EVERYTHING, &WaitingMessages::default()).await?;
+        let Some((queue, Some(stored))) = located else { return Ok(false) };
+        Ok(self.place_in_order(&queue, stored).await?.1.is_some())
     }
 
     /// Makes `key` due if it is the first entry of a blocked key, so that a worker sees a change to its record.
@@ -285,8 +309,9 @@ impl Operator {
         let mut message = StoredMessage { queue: queue.to_string(), entry: None, any_entry: None };
         if let Some(stored) = stored {
             let store_time = self.call(self.store.store_time()).await?;
-            let Inspected { stored, entry, .. } =
+            let Inspected { stored, mut entry, .. } =
                 self.inspect_entry(queue, stored, store_time, &HashSet::new()).await?;
+            self.describe_placeholders(std::slice::from_mut(&mut entry)).await?;
             message.entry = (stored.block.is_some() && stored.awaits_retry()).then(|| entry.clone());
             message.any_entry = Some(entry);
         }

@@ -46,6 +46,11 @@ fn dead_letter_key(content: &Content) -> Option<Bytes> {
     Some([KEY_PREFIX, key].concat().into())
 }
 
+/// Returns the ordering key that a message had before it became a [`holding_dead_letter`], if it is one.
+pub(in crate::operator) fn message_ordering_key(key: &[u8]) -> &[u8] {
+    key.strip_prefix(KEY_PREFIX).unwrap_or(key)
+}
+
 /// Returns the ID of `row` if it is a [`holding_dead_letter`], redriven or not, that no operator has cancelled.
 fn holder_id(row: &Listed) -> Option<EntryId> {
     let is_holder = Content::decode(&row.body)?.ordering_key?.starts_with(KEY_PREFIX);

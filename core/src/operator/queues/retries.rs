@@ -196,7 +196,7 @@ fn waits_for(all: &[Counts], stored: &Counts, is_destination: bool) -> Reason {
     }
 }
 
-/// Returns the retries of every queue that has some, from samples that are small enough to read every few seconds.
+/// Returns the retries of every queue that has retries or holding dead letters, from samples that are small enough to read every few seconds.
 ///
 /// # Errors
 /// When the store fails.
@@ -209,7 +209,7 @@ pub async fn sample_all_retries(operator: &Operator) -> Result<Vec<Retries>> {
         }
         let scan = BlockedScan::for_report(operator, &counts.queue);
         let retries = operator.summarize(&all, &counts.queue, scan, |_| true).await?;
-        if !retries.groups.is_empty() {
+        if !retries.groups.is_empty() || retries.counts.holding > 0 {
             found.push(retries);
         }
     }

@@ -8,9 +8,9 @@ use super::progress::Progress;
 use crate::error::StoreError;
 use crate::operator::audit::count_dead_letters;
 use crate::operator::queues::shell_word;
-use crate::operator::{Operator, Result, Selection};
+use crate::operator::{Operator, Redrive, Result, Selection};
 use crate::store::queue::{EntryId, ListKind, NoteRequest, QueueName};
-use crate::store::system_tables::{find, redrive_queue};
+use crate::store::system_tables::{find, queue_scope, redrive_queue};
 
 /// The unfinished redrives of one queue, each with the row numbers of its dead letters.
 #[derive(Default)]
@@ -60,6 +60,27 @@ pub struct InFlightDeadLetters {
     pub count: usize,
     /// Why they stay, and how to stop them.
     pub explanation: String,
+}
+
+/// Returns a warning for each unfinished redrive of a queue that another redrive of `selection` would use.
+///
+/// # Errors
+/// When the store fails.
+pub async fn describe_overlapping_redrives(
+    operator: &Operator,
+    selection: &Selection,
+) -> Result<Vec<String>> {
+    let mut redrives = operator.redrives().await?;
+    redrives.retain(|redrive| !redrive.state.has_ended() && selection.includes_queue(&redrive.queue));
+    let describe = |Redrive { id, queue, actor, .. }| {
+        format!(
+            "Redrive {id} of \"{}\", started by {}, has not ended. A dead letter that both redrives select runs only \
+             once.",
+            queue_scope(&queue),
+            actor.who
+        )
+    };
+    Ok(redrives.into_iter().map(describe).collect())
 }
 
 /// Returns the dead letters of `selection` that a redrive is running, if there are any.

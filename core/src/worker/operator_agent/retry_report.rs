@@ -10,6 +10,7 @@ use super::stored_gauges::StoredGauges;
 use super::unattended::{SubscriptionWatch, UnattendedQueues};
 use crate::clock::{Timestamp, format_utc};
 use crate::health::{IssueKind, IssueText};
+use crate::operator::queues::counts::STORED_MESSAGES;
 use crate::operator::queues::holders::{HolderLog, holder_advice};
 use crate::operator::queues::release::HeldKeySearch;
 use crate::operator::queues::shell_word;
@@ -152,7 +153,7 @@ impl OperatorAgent<'_> {
             || is_stopped && is_old(Some(retries.waiting_for(counts.waits_for).1))
             || advice.iter().any(Option::is_some);
         let reason = is_issue.then(|| {
-            let start = format!("messages wait in the store: {counts}; `einmal queue retries` lists them");
+            let start = format!("{STORED_MESSAGES}: {counts}; `einmal queue retries` lists them");
             let start =
                 IssueText::from(start).then_detail(common_error(retries, paused_at).unwrap_or_default());
             advice.into_iter().flatten().fold(start, |reason, advice| reason.then("; ").then(advice))
@@ -167,7 +168,7 @@ impl OperatorAgent<'_> {
         is_old(counts.holding_oldest_seconds).then(|| {
             let about = if counts.is_estimate { "about " } else { "" };
             format!(
-                "messages wait in the store for an operator: {about}{}, {held_by_dead_letters} held; {}",
+                "{STORED_MESSAGES} for an operator: {about}{}, {held_by_dead_letters} held; {}",
                 counts.describe_holding(),
                 holder_advice(self.shared.flow.dead_letter_holds_key())
             )

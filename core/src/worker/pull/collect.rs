@@ -139,6 +139,8 @@ impl PullCollector {
         // The first call fails if the store does not support queues, and the second if it is unavailable.
         operator.collect(&[], scope, Reading::Moves).await?;
         operator.overview().await?;
+        // Each dead letter is compared with the archive, which is then listed only once.
+        let operator = &operator.snapshot();
 
         let subscription = subscribe(&*self.client).await?;
         let mut acked = 0;

@@ -73,7 +73,8 @@ impl Usage {
     }
 
     fn is_open(&self, limits: Limits) -> bool {
-        let is_stopped = self.blocked_count(BlockCause::Store) + self.blocked_count(BlockCause::JobLimit) > 0;
+        let stopping = [BlockCause::Store, BlockCause::OutboxLimit, BlockCause::JobLimit];
+        let is_stopped = stopping.into_iter().any(|cause| self.blocked_count(cause) > 0);
         self.blocked_count(BlockCause::Waiting) < limits.waiting && !is_stopped
     }
 
@@ -91,6 +92,8 @@ pub(in crate::worker) enum BlockCause {
     WaitingOffloaded,
     /// The store is unavailable. The intake stops until it is back.
     Store,
+    /// The outbox is full. No handler of this worker runs, but the store can still serve requests.
+    OutboxLimit,
     /// A job queue that its handler sends to is full. The process stays ready, because its other parts still work.
     JobLimit,
     /// Its dead letter is not confirmed.
@@ -111,6 +114,7 @@ impl BlockCause {
         match self {
             Self::Waiting | Self::WaitingOffloaded => None,
             Self::Store => Some(IssueKind::Store),
+            Self::OutboxLimit => Some(IssueKind::FullOutbox),
             Self::JobLimit => Some(IssueKind::Capacity),
             Self::DeadLetters => Some(IssueKind::DeadLetters),
             Self::IdLookup => Some(IssueKind::IdLookup),
@@ -122,7 +126,7 @@ impl BlockCause {
 
     /// Whether it affects every message, so that the process can't work.
     const fn fails_readiness(self) -> bool {
-        matches!(self, Self::Store | Self::IdLookup)
+        matches!(self, Self::Store | Self::OutboxLimit | Self::IdLookup)
     }
 }
 

@@ -280,7 +280,8 @@ async fn held_key_is_reported_with_its_dead_letter_and_both_ways_out() {
          --scope out --id {id}`, or skip it with `einmal archive --scope out --id {id}`."
     );
     assert_eq!(describe_holders(&world.operator.retries("out").await.unwrap()), [&*expected]);
-    assert_eq!(sample_holders(&world.operator, "out").await.unwrap(), [&*expected]);
+    let [state, advice] = &sample_holders(&world.operator, &["out"]).await.unwrap()[..] else { panic!() };
+    assert!(expected.starts_with(state) && advice.starts_with("What to do"), "{state} {advice}");
     assert_eq!(logs.messages("holds its key, and 2 messages wait behind it").len(), 1);
     assert!(relay.reasons().contains("1 dead letter of \"out\" holds its key"), "{}", relay.reasons());
 

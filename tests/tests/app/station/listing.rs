@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use einmal_app::outbox::{Outbox, ProduceError, Producer};
-use einmal_app::{CancellationToken, HttpDestination, Message, Policy, Scope, Service, Settings, SledStore};
+use einmal_app::types::HttpDestination;
+use einmal_app::{CancellationToken, Message, Policy, Scope, Service, Settings, SledStore};
 use tokio::sync::mpsc::Receiver;
 
 pub(crate) fn station(

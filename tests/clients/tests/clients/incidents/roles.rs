@@ -21,7 +21,10 @@ async fn assert_explained<S: DedupStore + Clone>(client: &str, test: Harness<S, 
     for sends in [false, true] {
         let id = format!("{client}-{sends}");
         let (outcome, error) = (test.deliver(&id, &sends).await, test.last_error().unwrap_or_default());
-        assert!(outcome == Outcome::Retry && error.contains("`RESET ROLE`"), "{id}: {outcome:?}, {error}");
+        assert!(
+            outcome == Outcome::Retry && error.contains("`SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE`"),
+            "{id}: {outcome:?}, {error}"
+        );
         // A grant on the queue's tables would show this role the payloads of all tenants.
         assert!(!error.contains("GRANT"), "{id}: {error}");
     }

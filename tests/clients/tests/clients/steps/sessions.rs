@@ -31,7 +31,11 @@ pub(super) async fn step_writes_to_a_tenants_schema(rig: &Rig) {
 pub(super) async fn role_without_access_to_the_table_is_explained(rig: &Rig) {
     let (replica, switch) = (rig.replica(), "SET LOCAL ROLE pg_monitor");
     assert_eq!(replica.deliver("a", &[BOOK, switch]).await, Retry);
-    assert!(replica.last_error().contains("`RESET ROLE`"), "{}", replica.last_error());
+    assert!(
+        replica.last_error().contains("`SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE`"),
+        "{}",
+        replica.last_error()
+    );
     assert_eq!(replica.deliver("b", &[BOOK, switch, "RESET ROLE"]).await, Handled);
 }
 

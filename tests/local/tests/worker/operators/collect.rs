@@ -71,6 +71,33 @@ async fn copy_of_a_completed_message_is_skipped_only_on_request() {
 }
 
 #[tokio::test]
+async fn copy_of_an_archived_dead_letter_is_skipped_even_after_its_redrive_has_failed() {
+    let mut fixture = Fixture::new();
+    fixture.deliver(["a", "b"]).await;
+    fixture.redrive_all().await;
+    fixture.deliver(["c"]).await;
+    let copies = [0, 1, 2].map(|index| read_from_broker(&fixture, index));
+    let operator = fixture.operator.clone();
+    operator.archive(&fixture.select_all().await, &ada()).await.unwrap();
+    fixture.store.forget(&key("b")).await.unwrap();
+    for reading in [Reading::Moves, Reading::Copies] {
+        assert_eq!(
+            operator.collect_unless_completed(&copies, None, reading).await.unwrap(),
+            [Collected::Known; 3]
+        );
+    }
+    assert!(fixture.dead_letters().await.is_empty());
+
+    // A new failure under an archived ID is no copy.
+    fixture.deliver(["b"]).await;
+    let new = [read_from_broker(&fixture, 3)];
+    assert_eq!(
+        operator.collect_unless_completed(&new, None, Reading::Moves).await.unwrap(),
+        [Collected::Stored]
+    );
+}
+
+#[tokio::test]
 async fn copy_without_a_record_is_left_out_of_the_plan_unless_it_is_included() {
     use einmal::operator::Redrivability;
 
