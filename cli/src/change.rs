@@ -105,14 +105,14 @@ pub(crate) async fn decide_key(global: &GlobalArgs, args: &DecisionArgs, decisio
         }
         if let Some(reason) = refusal_to_release(&history).filter(|_| decision == Decision::Release) {
             named_refusal = Some(reason);
-            return Ok((Some(Decided::Refused("it is held")), store.name.clone()));
+            return Ok((Some(Decided::Refused("it waits in the store")), store.name.clone()));
         }
         errln!(
             "Store: {}\nAbout to {action} {key_name} (state: {}).",
             store.name,
             state.map_or("no record", inspect::state_label)
         );
-        errln!("{}", describe_decision(decision, history.stored.is_some()));
+        errln!("{}", describe_decision(decision, history.stored.as_ref()));
         if let Some(effect) = effect_on_steps {
             errln!("{}", text::sanitize(effect));
         }

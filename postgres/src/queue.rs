@@ -26,8 +26,8 @@ use bytes::Bytes;
 use einmal::claim::{Fence, Record, SettleAnswer, SettleRequest, Token};
 use einmal::store::queue::{
     AcceptAnswer, AcceptRequest, AmendRequest, Counts, EndDelayRequest, Entry, EntryId, EntryLocation,
-    History, ListKind, Listed, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName,
-    QueueStore, ShardAssignment, Take, TakenBatch, Verdict,
+    History, ListKind, Listed, MAX_NOTE, NoteRequest, Page, Progress, QueueChanges, QueueName, QueueStore,
+    ShardAssignment, Take, TakenBatch, Verdict,
 };
 use einmal::{DedupKey, StoreError, StoreErrorKind};
 use futures_util::future::BoxFuture;

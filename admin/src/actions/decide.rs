@@ -51,12 +51,11 @@ struct Request {
 pub(crate) fn card(key: &DedupKey, history: &KeyHistory) -> Html {
     let has_ended =
         history.key.as_ref().is_none_or(|record| matches!(record.state, State::Completed | State::Failed));
-    let is_stored = history.stored.is_some();
     let refusal = refusal_to_release(history);
     html! {
         details.card #advanced {
             summary { "Advanced: change how the next delivery is handled" }
-            @if is_stored { p { "This message waits in the store, so these actions need no other delivery." } }
+            @if history.stored.is_some() { p { "This message waits in the store, so these actions need no other delivery." } }
             @else { p { "None of these actions runs the message. They apply only if it is delivered again." } }
             dl.facts {
                 @for Action { decision, label } in ACTIONS {
@@ -65,7 +64,7 @@ pub(crate) fn card(key: &DedupKey, history: &KeyHistory) -> Html {
                         dd { "This is not possible: " (long_text(reason)) "." }
                     } @else if !has_ended || is_rerun(decision) {
                         dt { a.button id=(decision.name()) href=(link(key, decision)) { (label) "…" } }
-                        dd { (describe_decision(decision, is_stored)) }
+                        dd { (describe_decision(decision, history.stored.as_ref())) }
                     }
                 }
             }
@@ -147,7 +146,7 @@ async fn confirmation(context: &RequestContext, request: &Request) -> PageResult
     let suggests_redrive = state == Some(State::Failed) && !record.is_some_and(is_cancelled);
     let release = if decision == Decision::Fail { describe_release(context, request).await? } else { None };
     let effect = html! {
-        p.notice.warn { (describe_decision(decision, request.stored.is_some())) }
+        p.notice.warn { (describe_decision(decision, request.stored.as_ref())) }
         @if let Some(release) = release { p { (release) } }
         @if let Some(effect) = decision.effect_on_steps(state, &steps) {
             p.notice.warn { (long_text(effect)) }

@@ -38,15 +38,16 @@ pub(crate) async fn show(context: RequestContext) -> PageResult {
     let limit = if query.get("wait").is_some() { REFRESH_TIMEOUT } else { LOAD_TIMEOUT };
     // Read redrives first, so that the counts no longer include the dead letters of a redrive that is shown as done.
     let redrives = operator.redrives().await?;
+    let snapshot = operator.snapshot();
     let (overview, pauses, status, retrying, groups, history, projection, failed_since) = tokio::join!(
         operator.overview(),
         operator.pauses(),
         timeout(limit, operator.worker_status()),
         timeout(limit, Box::pin(sample_all_retries(operator))),
-        timeout(limit, Box::pin(errors::read(operator, axis))),
+        timeout(limit, Box::pin(errors::read(&snapshot, axis))),
         timeout(limit, operator.activity(period)),
         timeout(limit, operator.projection()),
-        timeout(limit, Box::pin(last_redrive::failed_since(operator, &redrives))),
+        timeout(limit, Box::pin(last_redrive::failed_since(&snapshot, &redrives))),
     );
     let overview = overview?;
     let pauses = pauses?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::Router;
 use einmal::jobs::{Job, Jobs};
+use einmal::operator::{Actor, Decided, Decision};
 use einmal::{Backoff, Context, Failure, Policy};
 use einmal_services::wait::until_async;
 
@@ -42,6 +43,17 @@ async fn cancelled_job_is_shown_as_cancelled() {
         assert!(html.contains(">cancelled</span>"), "{html}");
         assert!(!html.contains(">failed</span>") && !html.contains("Rejected"), "{html}");
     }
+}
+
+#[tokio::test]
+async fn release_of_a_delayed_job_is_refused_because_it_would_not_run() {
+    let fixture = with_job(Job::new("later", "").after(DAY)).await;
+    let refusal =
+        send(&fixture.router(), get("/decide?scope=jobs:invoices&id=later&action=release"), "").await;
+    refusal.assert_shows(&["Nothing was changed: it has not run yet"]);
+    let key = fixture.operator.entry("jobs:invoices", "later").await.unwrap().unwrap().key.unwrap();
+    let decided = fixture.operator.decide(&key, Decision::Release, &Actor::new("ada", "")).await.unwrap();
+    assert!(matches!(decided, Decided::Refused(_)), "{decided:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,8 +3,9 @@
 
 use std::str::FromStr;
 
+use super::index::message_hash;
 use super::markers::{COLLECTED, Marker};
-use super::search::Query;
+use super::search::{Query, Reader};
 use super::{DeadLetterInfo, DeadLetterKind, Filter, Operator, Result, join_calls};
 use crate::claim::{Phase, Record};
 use crate::clock::Timestamp;
@@ -85,9 +86,10 @@ impl Operator {
     ) -> Result<Vec<Collected>> {
         self.queue()?;
         let feeds = StoredFeeds::read(&self.store).await?;
+        let operator = if self.snapshot.is_some() { self.clone() } else { self.snapshot() };
         let calls: Vec<_> = dead_letters
             .iter()
-            .map(|dead_letter| self.collect_one(dead_letter, &feeds, scope, reading, skips_resolved))
+            .map(|dead_letter| operator.collect_one(dead_letter, &feeds, scope, reading, skips_resolved))
             .collect();
         Ok(join_calls(calls).await?)
     }
@@ -132,16 +134,23 @@ impl Operator {
     async fn is_archived(&self, key: &DedupKey, copy: &StoredDeadLetter) -> Result<bool, StoreError> {
         let is_same = |archived: &DeadLetterInfo| {
             let payload = archived.delivery.as_ref().and_then(Delivery::payload);
-            let is_later_failure = archived.redrives > copy.redrives()
+            let is_later_failure = archived.redrives > 0
                 && copy.metadata.last_at.is_some_and(|at| at <= archived.at)
                 && payload == copy.delivery.payload();
-            copy.id().as_ref() == Some(&archived.id) || is_later_failure
+            archived.kind == DeadLetterKind::Operation
+                && archived.key.as_ref() == Some(key)
+                && (copy.id().as_ref() == Some(&archived.id) || is_later_failure)
         };
-        let scope = Some(key.scope().as_str().to_owned());
-        let filter =
-            Filter { scope, ids: vec![key.id().as_str().to_owned()], archived: true, ..Filter::default() };
-        let archived = self.read_list(self.find_matches(&Query::new(&filter)).await?).await?;
-        Ok(archived.iter().filter(|archived| archived.kind == DeadLetterKind::Operation).any(is_same))
+        for view in self.views(true).await? {
+            let positions = view.positions_of_message(message_hash(key.id().as_str()));
+            let mut reader = Reader::new(self, &view, &positions);
+            for position in positions {
+                if reader.read(position).await?.is_some_and(|archived| is_same(&archived)) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     /// Removes duplicate dead letters, and returns how many it removed. Duplicates arise when a worker has stored a

@@ -74,7 +74,8 @@ impl Erasure {
     }
 
     /// Adds the messages that have this [record key](super::ContentFilter::record_key) or ordering key. A key that
-    /// differs only in case is a [near match](ErasureReport::near_matches).
+    /// differs only in case is a [near match](ErasureReport::near_matches), unless it comes from a field or a format,
+    /// and so is stored only as a hash.
     pub fn record_key(mut self, key: &str) -> Self {
         self.record_keys.push(WantedKey::new(key));
         self

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::queues::blame_cursor;
-use super::queues::locate::{Sent, WaitingMessages};
+use super::queues::locate::{NOT_RUN_YET, Sent, WaitingMessages, is_delayed};
 use super::steps::decide_with_rerun;
 use super::waiting_ids::retention_of_force;
 use super::{
@@ -42,12 +42,8 @@ pub(super) const REFUSED_PENDING: Decided =
 const REFUSED_COMPLETED: Decided = Decided::Refused("it is completed; use force to run it again");
 const REFUSED_FAILED: Decided = Decided::Refused("it is a dead letter; redrive it to run it again");
 const REFUSED_CANCELLED: Decided = Decided::Refused("it was cancelled, and has no dead letter");
-const REFUSED_HELD: Decided =
-    Decided::Refused("it is held behind an earlier message of its ordering key; resolve that message first");
 const REFUSED_OUTGOING: Decided =
     Decided::Refused("it is an outbox message; use `einmal queue run-now` or `einmal queue dead-letter`");
-const REFUSED_NOT_RUN: Decided =
-    Decided::Refused("it has not run yet, so it has no backoff; `einmal queue run-now` skips a job's delay");
 
 /// The state of a key. All times are by the store's clock.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -221,7 +217,7 @@ pub enum Decision {
     /// Marks the message as failed. The next delivery does not run, and is dead-lettered with the reason `parked`.
     Fail,
     /// Ends the backoff or the expired claim, so that the next delivery runs immediately. It is refused for a message
-    /// that is [held](super::QueueEntry::held_by).
+    /// that is [held](super::QueueEntry::held_by), and for a job that is scheduled for later.
     Release,
 }
 
@@ -260,15 +256,17 @@ impl Decision {
     }
 }
 
-/// Works like [`Decision::effect`], but also for a message that `waits_in_store`, and so needs no other delivery.
+/// Works like [`Decision::effect`], but also for a message that is `stored` in a queue, and so needs no other delivery.
 #[must_use]
-pub const fn describe_decision(decision: Decision, waits_in_store: bool) -> &'static str {
-    match decision {
-        Decision::Force(_) if waits_in_store => {
+pub fn describe_decision(decision: Decision, stored: Option<&StoredMessage>) -> &'static str {
+    match (decision, stored.map(is_delayed)) {
+        (Decision::Force(_), Some(true)) => "It still runs only when it is due.",
+        (Decision::Force(_), Some(false)) => {
             "Its attempts are reset, and it runs as soon as no earlier message holds its key."
         }
-        Decision::Fail if waits_in_store => "It does not run, and a worker turns it into a dead letter.",
-        Decision::Release if waits_in_store => "It skips the rest of its delay, and a worker runs it.",
+        (Decision::Fail, Some(true)) => "It does not run, and becomes a dead letter when it is due.",
+        (Decision::Fail, Some(false)) => "It does not run, and a worker turns it into a dead letter.",
+        (Decision::Release, Some(_)) => "It skips the rest of its delay, and a worker runs it.",
         _ => decision.effect(),
     }
 }
@@ -451,7 +449,9 @@ impl Operator {
                     ForceAnswer::RefusedLive => REFUSED_CLAIMED,
                 }
             }
-            Decision::Release if Box::pin(self.is_held(key, &record)).await? => REFUSED_HELD,
+            Decision::Release if let Some(reason) = Box::pin(self.check_release(key, &record)).await? => {
+                Decided::Refused(reason)
+            }
             // A claim would make a forced key look as if a delivery were in progress, which blocks its redrive.
             Decision::Release if record.is_forced() => Decided::Done,
             Decision::Fail if record.is_forced() && self.has_own_dead_letter(key).await? => REFUSED_FAILED,
@@ -484,7 +484,7 @@ impl Operator {
         match self.find_sent(key).await? {
             None => Ok(Decided::Absent),
             Some(Sent::ToDestination) => Ok(REFUSED_OUTGOING),
-            Some(_) if decision == Decision::Release => Ok(REFUSED_NOT_RUN),
+            Some(_) if decision == Decision::Release => Ok(Decided::Refused(NOT_RUN_YET)),
             Some(Sent::ToWorker { refusal_to_fail: Some(reason) }) => Ok(Decided::Refused(reason)),
             Some(Sent::ToWorker { refusal_to_fail: None }) => {
                 self.record(actor, decision.name(), decision.describe("not run yet"), Some(key)).await?;

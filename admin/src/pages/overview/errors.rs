@@ -15,11 +15,11 @@ const MAX_GROUPS: usize = 5;
 
 /// Returns each group with its counts along `axis`. The groups that grew most in that period come first, so that a
 /// large old group does not hide a new error.
+/// `operator` should be a snapshot, so that the counts agree.
 pub(super) async fn read(
     operator: &Operator,
     axis: TimeAxis,
 ) -> Result<Vec<(Group, Vec<u64>)>, OperatorError> {
-    let operator = operator.snapshot();
     let filter = Filter::default();
     let groups = operator.groups(&filter).await?;
     let series = operator.dead_letter_series(&filter, axis.start, axis.period.step(), axis.steps).await?;

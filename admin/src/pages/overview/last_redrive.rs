@@ -53,12 +53,17 @@ pub(super) fn alert(
     let Some(Redrive { state, counts, at, total, queue, .. }) = recently_ended(redrives, now) else {
         return html! {};
     };
+    let tone_of_success = match &failed {
+        Some(FailedSince { count: 0, .. }) => "good",
+        Some(_) => "warn",
+        None => "",
+    };
     let failed = failed.unwrap_or_default();
     let waiting = queued(queue).unwrap_or_default();
     let (tone, result, shown_for) = match state {
         RedriveState::Halted => ("bad", "halted, because too many messages failed again", FAILURE_SHOWN_FOR),
         RedriveState::Done if [counts.failed, counts.refused, counts.gone, counts.under_way] == [0; 4] => {
-            (if failed.count == 0 { "good" } else { "warn" }, "finished", SUCCESS_SHOWN_FOR)
+            (tone_of_success, "finished", SUCCESS_SHOWN_FOR)
         }
         RedriveState::Done => ("warn", "finished", FAILURE_SHOWN_FOR),
         _ => ("warn", "was stopped", SUCCESS_SHOWN_FOR),

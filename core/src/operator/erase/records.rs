@@ -1,8 +1,8 @@
 //! Erases data from the records of keys. An outcome loses its result or error but remains, so that a duplicate does
 //! not run and bring the data back.
 
+use super::Obstacle;
 use super::redaction::Redaction;
-use super::{MatchedBy, Obstacle};
 use crate::claim::state::ERASED;
 use crate::claim::{ForgetAnswer, Phase, Record, Stage};
 use crate::error::StoreError;
@@ -87,9 +87,7 @@ impl Operator {
                 } else {
                     &mut redaction.report.outcomes
                 }) += 1;
-                // The message of a known key has been listed itself.
-                redaction
-                    .list(name, if is_in_key || is_known { MatchedBy::IdOrKey } else { MatchedBy::Content });
+                redaction.list(name, redaction.trace_matched_by(&key));
             }
             Some(false) => redaction.leave(name, Obstacle::InFlight),
             None => redaction.leave(name, Obstacle::Store),

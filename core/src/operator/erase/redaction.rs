@@ -225,6 +225,13 @@ impl<'a> Redaction<'a> {
         if is_named { MatchedBy::IdOrKey } else { MatchedBy::Content }
     }
 
+    /// Like [`matched_by`](Self::matched_by), for the record or the steps of an erased message. Unless it has matched
+    /// by its steps, the message has been listed itself.
+    pub(super) fn trace_matched_by(&self, key: &DedupKey) -> MatchedBy {
+        let is_listed = self.keys.contains(key) && !self.matched_in_steps.contains(key);
+        if is_listed || self.is_named_by(key) { MatchedBy::IdOrKey } else { MatchedBy::Content }
+    }
+
     /// Returns whether `key` is that of an erased message.
     pub(crate) fn covers(&self, key: &DedupKey) -> bool {
         self.keys.contains(key) || self.is_named_by(key)

@@ -1,8 +1,8 @@
 //! Erases the steps of messages. A match in a step counts as a match in the payload, so the message's dead letter goes
 //! too. Otherwise, its redrive would repeat the erased steps.
 
+use super::Obstacle;
 use super::redaction::Redaction;
-use super::{MatchedBy, Obstacle};
 use crate::claim::Phase;
 use crate::message::id::DedupKey;
 use crate::operator::{Operator, Result};
@@ -61,7 +61,7 @@ impl Operator {
                         self.remove_durably(&key, &steps).await?;
                     }
                     redaction.report.steps += steps.len() as u64;
-                    redaction.list(name, MatchedBy::IdOrKey);
+                    redaction.list(name, redaction.trace_matched_by(&key));
                 }
             }
         }

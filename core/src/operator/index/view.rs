@@ -55,11 +55,13 @@ pub(in crate::operator) struct View {
     segments: Vec<Arc<Segment>>,
     slots: Vec<Slot>,
     repeated_ids: OnceLock<Vec<u64>>,
+    /// The hash of each message ID with its position, sorted.
+    by_message: OnceLock<Vec<([u8; 4], usize)>>,
 }
 
 impl View {
     pub(super) const fn new(queue: QueueName, segments: Vec<Arc<Segment>>, slots: Vec<Slot>) -> Self {
-        Self { queue, segments, slots, repeated_ids: OnceLock::new() }
+        Self { queue, segments, slots, repeated_ids: OnceLock::new(), by_message: OnceLock::new() }
     }
 
     pub(in crate::operator) fn get(&self, position: usize) -> Option<Summary<'_>> {
@@ -68,6 +70,19 @@ impl View {
 
     pub(in crate::operator) fn summaries(&self) -> impl Iterator<Item = (usize, Summary<'_>)> {
         (0..self.slots.len()).filter_map(|position| Some((position, self.get(position)?)))
+    }
+
+    /// Returns the ascending positions of the rows with this hash of their message's ID. The first call sorts all rows,
+    /// so a single lookup is faster with a scan.
+    pub(in crate::operator) fn positions_of_message(&self, hash: [u8; 4]) -> Vec<usize> {
+        let all = self.by_message.get_or_init(|| {
+            let mut all: Vec<_> =
+                self.summaries().map(|(position, summary)| (summary.row.message, position)).collect();
+            all.sort_unstable();
+            all
+        });
+        let from_first = all.iter().skip(all.partition_point(|(other, _)| *other < hash));
+        from_first.take_while(|(other, _)| *other == hash).map(|(_, position)| *position).collect()
     }
 
     /// Returns whether several rows have this hash of their ID.

@@ -15,6 +15,7 @@ use crate::operator::redrive::in_flight::OpenPlans;
 use crate::operator::search::{Query, Reader};
 use crate::operator::{DeadLetterInfo, Filter, Operator, Result, Selection};
 use crate::store::queue::QueueName;
+use crate::store::system_tables::is_internal;
 
 /// How much of a queue is read to find the followers.
 const MAX_ENTRIES: usize = 10_000;
@@ -166,16 +167,26 @@ pub async fn describe_held_by_redrive(operator: &Operator, selection: &Selection
 /// When the store fails.
 pub async fn count_held_by_group(operator: &Operator, filter: &Filter) -> Result<HashMap<String, Followers>> {
     let mut groups = HashMap::<_, Followers>::new();
-    let with_entries = operator.queues_with_entries().await?;
-    if filter.archived || with_entries.is_empty() {
+    let mut by_queue = HashMap::new();
+    for counts in operator.store.all_counts().await? {
+        if !filter.archived && counts.waiting > 0 && counts.dead_letters() > 0 && !is_internal(&counts.queue)
+        {
+            let placeholders = Placeholders::read(operator, &counts.queue).await?;
+            by_queue.extend((!placeholders.by_key.is_empty()).then_some((counts.queue, placeholders)));
+        }
+    }
+    if by_queue.is_empty() {
         return Ok(groups);
     }
-    for matches in operator.find_matches(&Query::new(filter)).await? {
+    let mut filter = filter.clone();
+    // The IDs spare a search from reading the other dead letters again, but would change what a limit selects.
+    if filter.limit.is_none() && filter.ids.is_empty() {
+        let keys = by_queue.values().flat_map(|placeholders| placeholders.by_key.keys());
+        filter.ids = keys.map(|key| key.id().as_str().to_owned()).collect();
+    }
+    for matches in operator.find_matches(&Query::new(&filter)).await? {
         let queue = &matches.view.queue;
-        if !with_entries.contains(queue) {
-            continue;
-        }
-        let mut placeholders = Placeholders::read(operator, queue).await?;
+        let Some(mut placeholders) = by_queue.remove(queue) else { continue };
         let hashes: HashSet<_> =
             placeholders.by_key.keys().map(|key| message_hash(key.id().as_str())).collect();
         let candidates = matches.summaries().filter(|(_, summary)| hashes.contains(&summary.row.message));

@@ -19,6 +19,10 @@ use crate::queue_format::{entry_id, sent_entry_id};
 use crate::store::queue::{NoteRequest, QueueName};
 use crate::store::system_tables::{is_consumer_queue, is_internal, is_job_queue, is_queue_of};
 
+pub(in crate::operator) const NOT_RUN_YET: &str =
+    "it has not run yet, so it has no backoff; `einmal queue run-now` skips a job's delay";
+const HELD: &str = "it is held behind an earlier message of its ordering key; resolve that message first";
+
 /// A message or job that waits in the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
@@ -38,13 +42,22 @@ pub const fn entry_of(message: &StoredMessage) -> Option<&QueueEntry> {
     message.any_entry.as_ref()
 }
 
-/// Returns why a message with this `history` can't be [released](crate::operator::Decision::Release), if it is held.
+/// Returns whether `message` is a job that is scheduled for later, and has not failed.
+pub(in crate::operator) fn is_delayed(message: &StoredMessage) -> bool {
+    entry_of(message).is_some_and(|entry| entry.since.is_none() && entry.last_error.is_none())
+}
+
+/// Returns why a message with this `history` can't be [released](crate::operator::Decision::Release), if it is held or
+/// delayed.
 #[must_use]
 pub fn refusal_to_release(history: &KeyHistory) -> Option<String> {
-    let holder = entry_of(history.stored.as_ref()?)?.held_by.as_ref()?;
-    Some(format!(
-        "it is held by {holder:?}, an earlier message of its ordering key; resolve that message first"
-    ))
+    let stored = history.stored.as_ref()?;
+    match &entry_of(stored)?.held_by {
+        Some(holder) => Some(format!(
+            "it is held by {holder:?}, an earlier message of its ordering key; resolve that message first"
+        )),
+        None => is_delayed(stored).then(|| NOT_RUN_YET.to_owned()),
+    }
 }
 
 /// The result of [`find_waiting`].
@@ -165,19 +178,22 @@ impl Operator {
         }))
     }
 
-    /// Returns whether the message of `key`, which has this `record`, is held behind another of its ordering key.
-    pub(in crate::operator) async fn is_held(
+    /// Like [`refusal_to_release`] for a key with this `record`, but it reads a queue of any length.
+    pub(in crate::operator) async fn check_release(
         &self,
         key: &DedupKey,
         record: &Record,
-    ) -> Result<bool, StoreError> {
+    ) -> Result<Option<&'static str>, StoreError> {
         if !record.is_accepted() {
-            return Ok(false);
+            return Ok(None);
         }
         let located =
             self.locate(key, Some(record), ReadLimit::EVERYTHING, &WaitingMessages::default()).await?;
-        let Some((queue, Some(stored))) = located else { return Ok(false) };
-        Ok(self.place_in_order(&queue, stored).await?.1.is_some())
+        let Some((queue, Some(stored))) = located else { return Ok(None) };
+        if !stored.delay.is_zero() && !stored.awaits_retry() {
+            return Ok(Some(NOT_RUN_YET));
+        }
+        Ok(self.place_in_order(&queue, stored).await?.1.map(|_| HELD))
     }
 
     /// Makes `key` due if it is the first entry of a blocked key, so that a worker sees a change to its record.

@@ -70,8 +70,8 @@ impl WorkerReport {
         let limits = retries.limits();
         let has_policy_backoff = retries.durable.is_none() || retries.has_own_backoff;
         let waits_in_store = retries.waits_in_store() || self.is_for_jobs();
-        // Only a durable retry in the store has the same deadline for errors and outages.
-        let has_one_deadline = waits_in_store && retries.durable.is_some();
+        // An outage has a deadline of its own, unless the message waits for a durable retry, or outlasts any outage.
+        let has_outage_deadline = !(limits.outlasts_outages || waits_in_store && retries.durable.is_some());
         tracing::info!(
             scope = settings.scope.as_ref().map(display),
             mode = %settings.mode.get(),
@@ -82,7 +82,7 @@ impl WorkerReport {
             durable_retries = retries.durable.is_some(),
             retries_wait_in = %if waits_in_store { "store" } else { "broker" },
             max_age = (limits.deadline != Duration::MAX).then(|| display(in_largest_unit(limits.deadline))),
-            max_age_unavailable = (!has_one_deadline).then(|| display(in_largest_unit(policy.max_age()))),
+            max_age_unavailable = has_outage_deadline.then(|| display(in_largest_unit(policy.max_age()))),
             retention = %in_largest_unit(rules.retention),
             time_limit = %in_largest_unit(policy.time_limit()),
             max_attempts = (limits.max_attempts != UNLIMITED).then_some(limits.max_attempts),

@@ -92,8 +92,7 @@ fn expected(kind: Kind, verb: Verb, target: usize) -> (i32, Effect, &'static [&'
         (Verb::Fail, _, _) => (0, Effect::DeadLetter, &["Done: fail"]),
         (Verb::Release, _, FIRST) => (0, Effect::Runs, &["Done: release"]),
         // A held message has no backoff to end, and must not overtake.
-        (Verb::Release, JobFromOutbox, _) => (1, Effect::Nothing, &["has not run yet"]),
-        (Verb::Release, _, _) => (0, Effect::Nothing, &["Done: release"]),
+        (Verb::Release, _, _) => (1, Effect::Nothing, &["Nothing was changed: it is held by"]),
     }
 }
 
