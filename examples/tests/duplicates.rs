@@ -83,7 +83,9 @@ async fn inbox_example_encrypts_every_connection_if_the_server_offers_tls() {
         .unwrap();
 
     let (kafka, folder) = (MockCluster::new(1).unwrap(), tempdir().unwrap());
-    let variables = [("KAFKA_BROKERS", &*kafka.bootstrap_servers()), ("DATABASE_URL", &server.address())];
+    // The store spares itself TLS for `localhost`, but takes this spelling for another machine.
+    let url = server.address().replace("127.0.0.1", "LOCALHOST");
+    let variables = [("KAFKA_BROKERS", &*kafka.bootstrap_servers()), ("DATABASE_URL", &url)];
     send(program(env!("CARGO_BIN_EXE_kafka_sender")).envs(variables));
     stop_after_duplicate(start(env!("CARGO_BIN_EXE_inbox"), &folder, &variables));
 }

@@ -96,6 +96,7 @@ async fn paused_scope_keeps_its_error_with_the_time_of_the_pause() {
     let page = open(&router, "/overview?wait=1").await.visible();
     let (text, _) = page.split_once("Show each worker").unwrap();
     assert!(text.contains("before the pause at "), "{text}");
+    assert!(text.matches("1 retrying").count() == 1 && !text.contains("einmal queue"), "{text}");
     assert!(text.contains("Z, the most common error was: the bank is down"), "{text}");
 }
 

@@ -138,9 +138,9 @@ async fn new_connection_uses_a_new_root_and_a_renewed_client_certificate() {
     let store = PostgresStore::migrate_and_connect(einmal_postgres::PostgresConfig::new(&url).unwrap())
         .await
         .unwrap();
-    // sqlx is built without TLS here, so the pool's only connection is opened before the pool gets the address.
-    let pool =
-        sqlx::postgres::PgPoolOptions::new().max_connections(1).connect(&server.address()).await.unwrap();
+    // sqlx may be built without TLS, so the pool's only connection is opened before the pool gets the address.
+    let plain = format!("{}?sslmode=disable", server.address());
+    let pool = sqlx::postgres::PgPoolOptions::new().max_connections(1).connect(&plain).await.unwrap();
     pool.set_connect_options(url.parse().unwrap());
     let inbox = Box::pin(einmal_postgres::inbox(pool)).await.unwrap();
 

@@ -225,9 +225,12 @@ fn installation_sentence(dependency: &str) -> String {
     let noun = if names.len() == 1 { "feature" } else { "features" };
     let has_defaults = !dependency.contains("default-features = false");
     let without = if has_defaults { "" } else { " without its default features and" };
+    let list = match names.split_last().unwrap() {
+        (only, []) => only.clone(),
+        (last, others) => format!("{} and {last}", others.join(", ")),
+    };
     format!(
-        "[Install](../../README.md#installation) `einmal-app`{without} with the {noun} {}, and add these crates:",
-        names.join(" and ")
+        "[Install](../../README.md#installation) `einmal-app`{without} with the {noun} {list}, and add these crates:"
     )
 }
 

@@ -101,6 +101,15 @@ fn state(report: &Report, is_scope_paused: bool) -> (&'static str, &'static str)
     }
 }
 
+/// Removes what the alert about stored messages already shows, with a button instead of the commands. The error and
+/// the advice that follow the counts remain.
+fn without_counts(issue: &str) -> Option<&str> {
+    match issue.contains(STORED_MESSAGES) {
+        true => issue.split_once(" lists them; ").map(|(_, rest)| rest),
+        false => Some(issue),
+    }
+}
+
 fn scope_state(reports: &[Report], is_paused: bool) -> Html {
     let mut states = BTreeMap::<_, usize>::new();
     for report in reports {
@@ -110,10 +119,10 @@ fn scope_state(reports: &[Report], is_paused: bool) -> Html {
     let unexplained = reports.iter().filter(|report| report.breaker.is_none());
     let mut issues: BTreeSet<_> = unexplained.flat_map(|report| &report.troubles).collect();
     issues.retain(|issue| !is_paused || !issue.contains("the worker is paused"));
-    // An alert has their counts too, with a button instead of their commands.
-    issues.retain(|issue| {
-        !issue.contains(STORED_MESSAGES) || reports.iter().all(|report| report.retries.is_none())
-    });
+    let has_alert = reports.iter().any(|report| report.retries.is_some());
+    let issues = issues
+        .into_iter()
+        .filter_map(|issue| if has_alert { without_counts(issue) } else { Some(issue.as_str()) });
     let modes: BTreeSet<_> =
         reports.iter().map(|report| &report.mode).filter(|mode| *mode != "enforce").collect();
     html! {
@@ -124,7 +133,7 @@ fn scope_state(reports: &[Report], is_paused: bool) -> Html {
             small { "Messages in flight wait, unless they had started." }
         }
         @for mode in modes { small { "Duplicates run again: the mode is " (short_text(mode)) "." } }
-        @for issue in issues.into_iter().take(MAX_ISSUES) { small { (long_text(issue)) } }
+        @for issue in issues.take(MAX_ISSUES) { small { (long_text(issue)) } }
     }
 }
 

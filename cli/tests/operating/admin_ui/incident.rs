@@ -110,7 +110,12 @@ async fn incident_is_resolved_by_redriving_only_the_fixed_cause() {
     // Resume.
     browser.click("[data-alert=paused] a").await;
     confirm(&browser, "Resume payments?", "the tax table is back").await;
-    browser.wait_for_text("[data-alert=redrive].good strong", "The last redrive finished.").await;
+    browser.wait_for_text("[data-alert=redrive] strong", "The last redrive finished.").await;
+    // The other errors continue, so the alert may also link to their dead letters.
+    let result = format!("{0} of {0} messages completed, and 0 failed again.", affected.len());
+    let has_result =
+        format!("document.querySelector('[data-alert=redrive]').textContent.includes({result:?})");
+    browser.wait_for_script("the result of the redrive", &has_result).await;
     browser.wait_for_text("#lag", "0").await;
     browser
         .wait_for_script("three errors to remain", "document.querySelectorAll('.trend').length == 3")

@@ -32,10 +32,12 @@ pub(super) async fn pool_behind_a_pooler_gets_every_connection_back<P: Pool>() {
     let Some(schema) = Schema::create().await else { return };
     let refusal =
         refusing(schema.address(), "einmal.probe", ("08P01", "unsupported startup parameter")).await;
+    // The proxy knows only plain messages.
+    let refusing = format!("{}?sslmode=disable", refusal.address);
     let declared = schema.config().pooler(true);
     for (config, address, reason) in [
         (schema.config(), pooler.address.as_str(), "pooler"),
-        (schema.config(), refusal.address.as_str(), "could not be probed"),
+        (schema.config(), refusing.as_str(), "could not be probed"),
         (declared, schema.address(), "pooler"),
     ] {
         let store = PostgresStore::connect(config.build().unwrap()).await.unwrap();

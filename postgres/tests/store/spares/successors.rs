@@ -28,14 +28,19 @@ impl<P: Pool> Rig<P> {
         look_up(&self.inbox, request(&new_id())).await
     }
 
-    /// Begins a single write as a direct run does.
+    /// Begins a single write as a direct run does. An attempt that has to repair its connection begins nothing.
     async fn begin_write(&self, slot: &mut TxSlot, at_commit: &str) -> Write<P> {
-        let claim = self.new_key().await;
         slot.mark_direct();
-        slot.record_run(&claim, Duration::ZERO, TIME_LIMIT);
-        let begin = Begin { keys: &[NewKey { claim: &claim, fingerprint: None }], time_limit: TIME_LIMIT };
-        let tx = self.inbox.begin_with_outcomes(begin).await.unwrap().unwrap();
-        self.handle(Write { claim, tx }, at_commit).await
+        for _ in 0..=ONE_SLOT {
+            let claim = self.new_key().await;
+            slot.record_run(&claim, Duration::ZERO, TIME_LIMIT);
+            let begin =
+                Begin { keys: &[NewKey { claim: &claim, fingerprint: None }], time_limit: TIME_LIMIT };
+            if let Some(tx) = self.inbox.begin_with_outcomes(begin).await.unwrap() {
+                return self.handle(Write { claim, tx }, at_commit).await;
+            }
+        }
+        panic!("no connection of the pool was usable");
     }
 
     async fn handle(&self, mut write: Write<P>, at_commit: &str) -> Write<P> {

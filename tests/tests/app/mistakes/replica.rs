@@ -268,7 +268,7 @@ impl Replica {
         // The tests' folder can be in memory, which is rightly reported.
         log.lines()
             .filter(is_warning)
-            .filter(|line| !line.contains("file system"))
+            .filter(|line| !line.contains("file system") && !line.contains("the store is not durable"))
             .map(str::to_owned)
             .collect()
     }

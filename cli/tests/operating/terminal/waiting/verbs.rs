@@ -86,13 +86,13 @@ fn expected(kind: Kind, verb: Verb, target: usize) -> (i32, Effect, &'static [&'
         // The code on an embedded store is that of `erased_exit`.
         (Verb::Erase, _, _) => (0, Effect::Destroyed, &["Erased:", "1 waiting job or message is cancelled"]),
 
+        // A held message has no backoff to end, and must not overtake.
+        (Verb::Release, _, HELD) => (1, Effect::Nothing, &["Nothing was changed: it is held by"]),
         (Verb::Fail | Verb::Release, Outbox | Endpoint, _) => {
             (1, Effect::Nothing, &["outbox message", "queue run-now", "queue dead-letter"])
         }
         (Verb::Fail, _, _) => (0, Effect::DeadLetter, &["Done: fail"]),
-        (Verb::Release, _, FIRST) => (0, Effect::Runs, &["Done: release"]),
-        // A held message has no backoff to end, and must not overtake.
-        (Verb::Release, _, _) => (1, Effect::Nothing, &["Nothing was changed: it is held by"]),
+        (Verb::Release, _, _) => (0, Effect::Runs, &["Done: release"]),
     }
 }
 

@@ -101,10 +101,17 @@ impl Consumer {
         pool: fn(Client) -> Client,
         configure: impl FnOnce(WorkerBuilder<App>) -> WorkerBuilder<App>,
     ) -> Self {
+        Self::without_order(pool, |builder| configure(builder.order_by_key()))
+    }
+
+    fn without_order(
+        pool: fn(Client) -> Client,
+        configure: impl FnOnce(WorkerBuilder<App>) -> WorkerBuilder<App>,
+    ) -> Self {
         let app = App::default();
         let store = MemoryStore::new(MemoryConfig::default(), app.clock.shared());
         let client = Database::new(app.clock.shared(), store).connect(Arc::new(app.clone()));
-        let builder = WorkerBuilder::new(app.clone(), WorkerConfig::default()).order_by_key();
+        let builder = WorkerBuilder::new(app.clone(), WorkerConfig::default());
         let worker =
             configure(builder.inbox_mode(InboxMode::SingleWrite)).build_in_tx(pool(client), app.clone());
         Self { app, running: run(worker.unwrap()), offset: 0 }
@@ -181,12 +188,14 @@ async fn commit_begins_the_transaction_of_the_message_that_waits_for_its_connect
 
 #[tokio::test(start_paused = true)]
 async fn commit_begins_the_next_transaction_of_its_lane_only_without_a_rate_limit() {
-    let mut unlimited = Consumer::start(WorkerBuilder::strict_partition_order);
+    let pool = |client: Client| client.with_pool(10);
+    let mut unlimited = Consumer::without_order(pool, WorkerBuilder::strict_partition_order);
     unlimited.consume_backlog(1).await;
     assert!(unlimited.app.times_of("insert").len() < MESSAGES / 2);
 
     let limit = RateLimit::per_second(5000);
-    let mut limited = Consumer::start(|builder| builder.strict_partition_order().rate_limit(limit));
+    let mut limited =
+        Consumer::without_order(pool, |builder| builder.strict_partition_order().rate_limit(limit));
     limited.consume_backlog(1).await;
     assert_eq!(limited.app.times_of("insert").len(), MESSAGES);
 }
