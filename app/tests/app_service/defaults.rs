@@ -58,6 +58,17 @@ async fn second_policy_adds_to_the_first() {
 }
 
 #[tokio::test]
+async fn log_gives_the_times_that_really_apply_to_an_outage_and_to_a_shutdown() {
+    let consumer = Consumer::from_adapter(crate::readiness::Broker, |worker, shutdown| async move {
+        let (_broker, source) = manual_source();
+        worker.run(source, shutdown).await
+    });
+    let log = logs(|service, _| service.consume(consumer.id_at("/id"), handler(nothing))).await;
+    assert_count(&log, "retries_wait_in=broker max_age=18h max_age_unavailable=1d", 1);
+    assert_count(&log, "may finish within the drain period drain=15s timeout=25s", 1);
+}
+
+#[tokio::test]
 async fn stripe_ids_outlast_manual_resends_unless_a_retention_is_set() {
     let stripe = Provider::stripe(["whsec_test"]).unwrap();
     let two_days = Policy::builder().retention(48 * HOUR).build().unwrap();

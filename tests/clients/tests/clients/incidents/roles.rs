@@ -54,3 +54,26 @@ async fn role_without_access_to_the_store_is_explained() {
     }
     database.remove().await;
 }
+
+#[tokio::test]
+async fn advised_ending_runs_a_deferred_trigger_in_the_tenants_role() {
+    const SETUP: &str = "CREATE TABLE imports (ending text, trigger_role text); GRANT ALL ON imports TO pg_monitor;
+        CREATE FUNCTION note_role() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            UPDATE imports SET trigger_role = current_user WHERE ending = NEW.ending; RETURN NULL;
+        END $$;
+        CREATE CONSTRAINT TRIGGER deferred AFTER INSERT ON imports INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note_role()";
+    async fn import(Json(ending): Json<String>, tx: &mut PostgresTx) -> anyhow::Result<()> {
+        tx.execute(SWITCH, &[]).await?;
+        tx.execute("INSERT INTO imports VALUES ($1)", &[&ending]).await?;
+        Ok(tx.batch_execute(&ending).await?)
+    }
+    let Some(database) = Database::create().await else { return };
+    let pool = PgPool::connect(&database.url).await.unwrap();
+    sqlx::raw_sql(SETUP).execute(&pool).await.unwrap();
+    let inbox = store::inbox(pool.clone()).await.unwrap();
+    let test = Harness::with_store(inbox.store().clone(), handler(import));
+    assert_eq!(test.deliver("a", &"SET CONSTRAINTS ALL IMMEDIATE; RESET ROLE").await, Outcome::Handled);
+    let role: String = sqlx::query_scalar("SELECT trigger_role FROM imports").fetch_one(&pool).await.unwrap();
+    assert_eq!(role, "pg_monitor");
+    database.remove().await;
+}
