@@ -119,6 +119,7 @@ fn describe(title: &str, report: &ErasureReport) -> String {
         (report.dead_letters, "dead letter is", "dead letters are", "deleted"),
         (report.originals, "original of several events is", "originals of several events are", "deleted"),
         (report.cancelled, "waiting job or message is", "waiting jobs and messages are", "cancelled"),
+        (report.released, "held message is", "held messages are", "released, and will run out of order"),
         (
             report.outcomes,
             "outcome loses its",

@@ -123,6 +123,9 @@ pub struct ErasureReport {
     pub dead_letters: u64,
     /// Cancelled jobs and waiting messages.
     pub cancelled: u64,
+    /// Held messages that run out of order, because the message that holds their key is erased. It is an estimate if a
+    /// queue has more than 10,000 entries.
+    pub released: u64,
     /// Deleted payloads that were stored once for several events.
     pub originals: u64,
     /// Outcomes that lost their result or error. Their duplicates are still detected.
@@ -191,7 +194,7 @@ pub enum Obstacle {
     /// It is in a waiting job or message, or in the dead letter of a job or of the outbox, and
     /// [`Erasure::cancel_pending`] is not set.
     Pending,
-    /// Its message is being processed, or its dead letter is pending.
+    /// Its message is being processed, its dead letter is pending, or a worker has yet to release the key that it held.
     InFlight,
     /// An unfinished redrive has it, or may store it again.
     Redrive,
@@ -208,7 +211,7 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Pending => "it has yet to run or be delivered; wait for that (a dead letter needs a redrive), or cancel it",
-            Self::InFlight => "its message has no final outcome yet; wait for a worker to finish it",
+            Self::InFlight => "a worker has yet to finish its message, or to release its key; wait for that",
             Self::Redrive => "it may store the data again; wait for a worker to end it",
             Self::SharedMessage => {
                 "its message has the data, but also other events; redrive those or let them run, or erase them too \
@@ -280,7 +283,9 @@ impl Operator {
         tables.retain(|counts| !is_internal(&counts.queue) || counts.queue == archive_queue());
         tables.sort_by_key(|counts| is_internal(&counts.queue));
         for table in tables {
-            dead_letters.push((table.queue.clone(), self.find_erased(&table, &mut redaction).await?));
+            let numbers = self.find_erased(&table, &mut redaction).await?;
+            self.count_released(&table.queue, &numbers, &mut redaction).await?;
+            dead_letters.push((table.queue, numbers));
         }
         self.erase_records(&mut redaction).await?;
         self.redact_redrives(&mut redaction).await?;

@@ -89,6 +89,25 @@ fn holding_dead_letters_are_neither_retrying_nor_scheduled() {
 }
 
 #[test]
+fn erasure_counts_the_held_messages_that_it_releases_but_not_those_that_it_cancels() {
+    for deployment in deployments() {
+        let ids = ["invalid-ada-a", "good-ada-a", "good-a", "retry-ada-b", "good-b", "invalid-c", "good-c"];
+        let test = deploy(&deployment, false, &ids);
+        let preview = "erase ada --within-words --dry-run";
+        assert_contains(&test.expect_exit(0, preview), &["2 held messages are released"]);
+        let report = test.json(0, &format!("{preview} --cancel-pending"));
+        assert_eq!([&report["cancelled"], &report["released"]], [2, 2]);
+
+        let report = test.json(3, "erase ada --within-words --cancel-pending --yes");
+        assert_eq!([&report["cancelled"], &report["released"]], [2, 2]);
+        until("the released messages", || test.effects().len() == 2);
+        let mut effects = test.effects();
+        effects.sort();
+        assert_eq!(effects, ["good-a", "good-b"]);
+    }
+}
+
+#[test]
 fn archive_leaves_a_dead_letter_whose_redrive_snoozes_and_says_how_to_stop_it() {
     for deployment in deployments() {
         // The hash of its key decides whether a search meets a placeholder or the redriven message first.

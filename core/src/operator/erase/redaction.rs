@@ -15,7 +15,7 @@ use crate::operator::spelling::Found;
 use crate::operator::{Actor, MAX_SELECTION, Report};
 use crate::outbox::Content;
 use crate::queue_format::StoredDeadLetter;
-use crate::store::queue::{Listed, QueueName};
+use crate::store::queue::{EntryId, Listed, QueueName};
 
 pub(super) const ERASED: &str = crate::claim::state::ERASED;
 /// The prefixes of the scopes that never name a caller.
@@ -40,6 +40,8 @@ pub(crate) struct Redaction<'a> {
     pub(crate) report: ErasureReport,
     /// The keys of the erased messages. Their errors and results are erased whatever they contain.
     pub(crate) keys: HashSet<DedupKey>,
+    /// The entries that are cancelled. A preview leaves them in their queues.
+    pub(crate) cancelled_entries: HashSet<EntryId>,
     /// The keys of the dead letters that remain. A redrive needs their records and steps.
     pub(super) spared: HashSet<DedupKey>,
     /// Those of the erased messages whose steps match.
@@ -64,6 +66,7 @@ impl<'a> Redaction<'a> {
             is_preview,
             report: ErasureReport::default(),
             keys: HashSet::new(),
+            cancelled_entries: HashSet::new(),
             spared: HashSet::new(),
             matched_in_steps: HashSet::new(),
             erased_references: HashMap::new(),
@@ -73,6 +76,10 @@ impl<'a> Redaction<'a> {
             has_key_in_other_case: false,
             last_search: Mutex::default(),
         }
+    }
+
+    pub(crate) fn is_cancelled(&self, entry: &Listed) -> bool {
+        self.cancelled_entries.contains(&entry.id)
     }
 
     fn find(&self, bytes: &[u8]) -> Found {

@@ -9,6 +9,16 @@ use crate::error::StoreError;
 use crate::operator::erase::{Match, Redaction};
 use crate::operator::{Obstacle, Operator, Result, join_calls};
 use crate::store::queue::{NoteRequest, QueueName};
+use crate::store::system_tables::is_internal;
+
+/// The ordering keys that an erasure has touched in one queue.
+#[derive(Default)]
+struct TouchedKeys {
+    /// The keys that cancelled entries have left blocked.
+    blocked: BTreeSet<u64>,
+    /// The cancelled entries that were the first of a blocked key.
+    heads: Vec<StoredEntry>,
+}
 
 impl Operator {
     /// A cancelled outbox message becomes a dead letter, which the caller must delete.
@@ -18,20 +28,40 @@ impl Operator {
         redaction: &mut Redaction<'_>,
     ) -> Result<()> {
         // The keys wake last, because a relay would otherwise deliver the matches behind a cancelled one.
-        let mut blocked = BTreeSet::new();
-        let erased = self.cancel_matches(queue, redaction, &mut blocked).await;
-        for orders in Vec::from_iter(blocked).chunks(MAX_PAGE_SIZE) {
+        let mut keys = TouchedKeys::default();
+        let erased = self.cancel_matches(queue, redaction, &mut keys).await;
+        let mut cancelled = 0;
+        let count = |follower: StoredEntry| cancelled += u64::from(redaction.is_cancelled(&follower.listed));
+        let followers = self.read_followers(queue, &keys.heads, count).await;
+        for orders in Vec::from_iter(keys.blocked).chunks(MAX_PAGE_SIZE) {
             self.wake_keys(queue, orders.to_vec()).await?;
         }
+        redaction.report.released += followers?.count - cancelled;
         erased
     }
 
-    /// Adds the keys that cancelled entries have left blocked to `blocked`.
+    /// Counts the messages that run when the dead letters with these `numbers` no longer hold their keys.
+    pub(in crate::operator) async fn count_released(
+        &self,
+        queue: &QueueName,
+        numbers: &[u64],
+        redaction: &mut Redaction<'_>,
+    ) -> Result<()> {
+        if numbers.is_empty() || is_internal(queue) {
+            return Ok(());
+        }
+        let mut cancelled = 0;
+        let count = |follower: StoredEntry| cancelled += u64::from(redaction.is_cancelled(&follower.listed));
+        let (_, followers) = self.followers_of_dead_letters(queue, numbers.to_vec(), count).await?;
+        redaction.report.released += followers.count - cancelled;
+        Ok(())
+    }
+
     async fn cancel_matches(
         &self,
         queue: &QueueName,
         redaction: &mut Redaction<'_>,
-        blocked: &mut BTreeSet<u64>,
+        keys: &mut TouchedKeys,
     ) -> Result<()> {
         let mut cursor = None;
         loop {
@@ -51,10 +81,12 @@ impl Operator {
                 }
                 let key = stored.key.clone();
                 let body = stored.listed.body.clone();
-                if let Some(obstacle) = self.erase_entry(queue, stored, redaction, blocked).await? {
+                let id = stored.listed.id;
+                if let Some(obstacle) = self.erase_entry(queue, stored, redaction, keys).await? {
                     redaction.leave(name, obstacle);
                 } else {
                     redaction.report.cancelled += 1;
+                    redaction.cancelled_entries.insert(id);
                     redaction.release_original(queue, &body);
                     redaction.list(name, redaction.matched_by((queue, &body), key.as_ref()));
                 }
@@ -78,7 +110,7 @@ impl Operator {
         queue: &QueueName,
         stored: StoredEntry,
         redaction: &Redaction<'_>,
-        blocked: &mut BTreeSet<u64>,
+        keys: &mut TouchedKeys,
     ) -> Result<Option<Obstacle>> {
         let is_erased_with_dead_letters =
             (stored.is_redriven || stored.is_placeholder()) && !is_own_work(queue);
@@ -93,15 +125,18 @@ impl Operator {
         {
             return Ok(Some(Obstacle::InFlight));
         }
-        if redaction.is_preview {
-            return Ok(None);
+        let mut is_removed = true;
+        if !redaction.is_preview {
+            is_removed = match self.apply_cancellation(queue, &inspected).await? {
+                EntryChange::Applied | EntryChange::NotFound => true,
+                EntryChange::Requested => inspected.kind == Kind::Outgoing,
+                EntryChange::Refused(_) => return Ok(Some(Obstacle::InFlight)),
+            };
+            keys.blocked.extend(self.key_left_blocked(queue, &inspected.stored).await?);
         }
-        let is_removed = match self.apply_cancellation(queue, &inspected).await? {
-            EntryChange::Applied | EntryChange::NotFound => true,
-            EntryChange::Requested => inspected.kind == Kind::Outgoing,
-            EntryChange::Refused(_) => return Ok(Some(Obstacle::InFlight)),
-        };
-        blocked.extend(self.key_left_blocked(queue, &inspected.stored).await?);
+        if inspected.stored.block.is_some() {
+            keys.heads.push(inspected.stored);
+        }
         Ok((!is_removed).then_some(Obstacle::InFlight))
     }
 }

@@ -137,7 +137,7 @@ pub async fn describe_release_by_group(
 pub async fn describe_release_by_archive(operator: &Operator, selection: &Selection) -> Result<String> {
     let mut release = Release::default();
     for (queue, part) in &selection.parts {
-        let (heads, followers) = operator.followers_of_dead_letters(queue, part.numbers()).await?;
+        let (heads, followers) = operator.followers_of_dead_letters(queue, part.numbers(), drop).await?;
         release.add(operator, (queue, &heads), followers).await?;
     }
     Ok(release.describe())
@@ -150,7 +150,7 @@ pub async fn describe_release_by_archive(operator: &Operator, selection: &Select
 pub async fn describe_held_by_redrive(operator: &Operator, selection: &Selection) -> Result<Option<String>> {
     let mut total = Followers::default();
     for (queue, part) in &selection.parts {
-        total += operator.followers_of_dead_letters(queue, part.numbers()).await?.1;
+        total += operator.followers_of_dead_letters(queue, part.numbers(), drop).await?.1;
     }
     Ok(total.subject().map(|subject| {
         format!(
@@ -237,11 +237,13 @@ impl Placeholders {
 }
 
 impl Operator {
-    /// Returns the placeholders of the dead letters with these `numbers`, and counts the entries behind them.
-    async fn followers_of_dead_letters(
+    /// Returns the placeholders of the dead letters with these `numbers`, and
+    /// [reads the entries behind them](Self::read_followers).
+    pub(super) async fn followers_of_dead_letters(
         &self,
         queue: &QueueName,
         mut numbers: Vec<u64>,
+        visit: impl FnMut(StoredEntry) + Send,
     ) -> Result<(Vec<StoredEntry>, Followers), StoreError> {
         let mut placeholders = Placeholders::read(self, queue).await?;
         let mut heads = Vec::new();
@@ -262,7 +264,7 @@ impl Operator {
             let Some(row) = rows.seek(number).await? else { continue };
             heads.extend(placeholders.take(&DeadLetterInfo::read(queue, &row, self.now()).0));
         }
-        let mut followers = self.read_followers(queue, &heads, drop).await?;
+        let mut followers = self.read_followers(queue, &heads, visit).await?;
         followers.is_minimum |= placeholders.is_partial || is_truncated && !placeholders.by_key.is_empty();
         Ok((heads, followers))
     }
