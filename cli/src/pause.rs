@@ -80,8 +80,8 @@ pub(crate) async fn pause(global: &GlobalArgs, options: &PauseOptions) -> Result
             return Ok(Some(false));
         }
         errln!(
-            "Store: {}\nAbout to pause the workers of \"{name}\".\nRunning handlers finish. New messages and \
-             redrives wait until you resume, also after a restart.",
+            "Store: {}\nAbout to pause the workers of \"{name}\".\nRunning handlers finish. After about a second, \
+             new messages and redrives wait until you resume, also after a restart.",
             store.name
         );
         if let Some(advice) = parts.warn(&scope).filter(|_| !options.without_workers) {

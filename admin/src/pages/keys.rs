@@ -109,7 +109,9 @@ pub(crate) const fn explain_state(state: State) -> &'static str {
         State::Interrupted => {
             "The worker stopped responding. Another worker takes over on the next delivery."
         }
-        State::Released => "The message is waiting for its next attempt.",
+        State::Released => {
+            "The message is waiting for its next attempt, or behind an earlier message of its key."
+        }
         State::Owed => "The message failed permanently, and its dead letter is not written yet.",
         State::Failed => {
             "The message has failed permanently or was cancelled, and is not retried automatically."

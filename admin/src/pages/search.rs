@@ -149,7 +149,7 @@ impl Findings {
         let has_dead_letters = !self.dead_letters.is_empty();
         let has_next_page = self.next_page_link.is_some();
         if !self.waiting.found.is_empty() {
-            "No record has this ID yet."
+            "The messages above have this ID."
         } else if has_dead_letters && has_next_page {
             "Other scopes may have this ID too."
         } else if has_dead_letters {

@@ -125,6 +125,7 @@ async fn full_outbox_stops_the_handlers_but_fails_neither_a_running_nor_a_new_pr
         sleep(Duration::from_secs(10)).await;
         let health = einmal.health();
         assert!(health.ready && health.reasons.concat().contains("the outbox is full"), "{health:?}");
+        assert!(!health.reasons.concat().contains("the store failed"), "{health:?}");
         running.run_until(async {}).await.unwrap();
     }
 }

@@ -163,6 +163,8 @@ impl Unsettled {
 impl From<&Unsettled> for IssueText {
     fn from(unsettled: &Unsettled) -> Self {
         match unsettled {
+            // A full outbox or job queue is no fault of the store.
+            Unsettled::Store(error) if error.send_limit().is_some() => error.into(),
             Unsettled::Store(error) => Self::from("the store failed: ").then(error),
             Unsettled::OutcomeUnknown(Some(error)) => {
                 Self::from(Unsettled::OutcomeUnknown(None).to_string()).then_detail(cause(Some(error)))
