@@ -65,7 +65,7 @@ async fn advised_ending_runs_a_deferred_trigger_in_the_tenants_role() {
     async fn import(Json(ending): Json<String>, tx: &mut PostgresTx) -> anyhow::Result<()> {
         tx.execute(SWITCH, &[]).await?;
         tx.execute("INSERT INTO imports VALUES ($1)", &[&ending]).await?;
-        Ok(tx.batch_execute(&ending).await?)
+        Ok(tx.client().batch_execute(&ending).await?)
     }
     let Some(database) = Database::create().await else { return };
     let pool = PgPool::connect(&database.url).await.unwrap();
