@@ -1,5 +1,6 @@
 //! A running inbox rereads what a failover has lost.
 
+use std::mem::ManuallyDrop;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
@@ -212,6 +213,8 @@ async fn following_job_waits_for_the_check_of_a_consumer_that_starts_after_the_l
         .set("enable.auto.commit", "false")
         .create()
         .unwrap();
+    // Dropping a client whose poll interval has expired can wait forever for the revocation.
+    let absent = ManuallyDrop::new(absent);
     absent.subscribe(&[&site.topic.name]).unwrap();
     until("the other member", || {
         absent.poll(Duration::ZERO).is_none() && absent.assignment().unwrap().count() > 0
