@@ -7,12 +7,17 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use crate::images::POSTGRES_SEARCH_PATH;
+use crate::wait::Wait;
 use crate::{Service, free_port, which};
 
 /// The user that runs PostgreSQL if this process is root, because PostgreSQL refuses to run as root.
 const USER: &str = "postgres";
+
+/// The time within which a killed server must exit. It is the default of `pg_ctl`.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The environment variable that names the directory of the binaries, to override the system's installation.
 pub const BIN: &str = "EINMAL_POSTGRES_BIN";
@@ -226,7 +231,20 @@ impl Cluster {
     /// # Errors
     /// If the server is not running.
     pub fn kill(&self) -> Result<()> {
-        self.run("pg_ctl", &["-m", "immediate", "stop"])
+        self.run("pg_ctl", &["--no-wait", "-m", "immediate", "stop"])?;
+        let mut wait = Wait::new("PostgreSQL to exit", EXIT_TIMEOUT);
+        while self.pid_file().exists() {
+            // The server does not end the process of a client that connects during the shutdown. It waits for that
+            // client, which may be behind a stalled link. The signal fails if the server has just exited.
+            let _ = self.signal("QUIT");
+            wait.block().map_err(Error::other)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the file that exists while the server runs, and that begins with the postmaster's PID.
+    fn pid_file(&self) -> PathBuf {
+        self.dir.join("data/postmaster.pid")
     }
 
     /// Sends a signal to all server processes. `STOP` makes the server hang, and `CONT` resumes it.
@@ -234,9 +252,9 @@ impl Cluster {
     /// # Errors
     /// If the server is not running.
     pub fn signal(&self, signal: &str) -> Result<()> {
-        let file = fs::read_to_string(self.dir.join("data/postmaster.pid"))?;
+        let file = fs::read_to_string(self.pid_file())?;
         let postmaster = file.lines().next().unwrap_or_default();
-        let send = |pids: &str| Command::new("sh").args(["-c", &format!("kill -{signal} {pids}")]).status();
+        let send = |pids: &str| Command::new("sh").args(["-c", &format!("kill -{signal} {pids}")]).output();
         // Signal the postmaster first, so that it starts no new processes in the meantime.
         send(postmaster)?;
         let is_child = |pid: &String| {
@@ -261,7 +279,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if self.dir.join("data/postmaster.pid").exists() {
+        if self.pid_file().exists() {
             // A stopped process can't shut down.
             let _ = self.signal("CONT");
             let _ = self.kill();
@@ -280,4 +298,36 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpStream;
+    use std::time::Duration;
+
+    use super::Cluster;
+    use crate::{Service, server_folder, skip};
+
+    #[test]
+    fn kill_ends_a_server_to_which_silent_clients_keep_connecting() {
+        let folder = server_folder().unwrap();
+        let Some(server) = Cluster::make(folder.path()).unwrap() else {
+            let test = "kill_ends_a_server_to_which_silent_clients_keep_connecting";
+            return skip(test, Service::Postgres, ": install the server binaries");
+        };
+        server.start(&["authentication_timeout=600"]).unwrap();
+        let connect = |_| {
+            std::thread::sleep(Duration::from_millis(1));
+            TcpStream::connect(("127.0.0.1", server.port())).ok()
+        };
+
+        let _clients = std::thread::scope(|scope| {
+            let clients = scope.spawn(|| Vec::from_iter((0..100).map_while(connect)));
+            server.kill().unwrap();
+            clients.join().unwrap()
+        });
+
+        assert!(!server.pid_file().exists());
+        server.start(&[]).unwrap();
+    }
 }
