@@ -13,7 +13,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 const PRIVATE: &str = "ada@example.com";
 
 /// Opens a store as a worker does, and gives it a delayed outbox message and an outcome.
-pub async fn open(directory: &Path) -> SledStore {
+pub(crate) async fn open(directory: &Path) -> SledStore {
     let store = SledStore::open(SledConfig::new(directory).unwrap()).await.unwrap();
     let producer = Producer::new(store.clone(), ["mail"]).unwrap();
     producer.send("welcome", Message::to("mail").payload("hello").after(HOUR)).await.unwrap();
@@ -23,7 +23,7 @@ pub async fn open(directory: &Path) -> SledStore {
 }
 
 /// Works on that store as the `einmal` command does, with each request whose response is wrapped in an `Option`.
-pub async fn operate(directory: &Path) {
+pub(crate) async fn operate(directory: &Path) {
     let store = SocketStore::connect(directory).await.unwrap().unwrap();
     let operator = Operator::new(store.clone());
     let actor = Actor::new("ada", "upgrade");
